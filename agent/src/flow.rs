@@ -261,7 +261,7 @@ impl Flow {
                 trace_point: TracePoint::ALL
                     .into_iter()
                     .find(|point| is_trace && *point as u8 == event.sub_type),
-                tcp_flags: event.tcp_flags,
+                tcp_flags: if event.protocol == TCP { event.tcp_flags } else { 0 },
                 icmp_type: is_icmp.then_some(destination_port),
                 opens: event.flags & OPENS_TRACKED == OPENS_TRACKED,
                 is_reply: (event.flags & Event::TRACKED != 0).then_some(event.flags & Event::REPLY != 0),

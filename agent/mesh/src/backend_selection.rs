@@ -33,7 +33,7 @@ use crate::backend_weights::{BackendShare, Destination, Group, with_weights};
 use crate::failover::{Health, loads};
 use crate::frontends::{BackendScope, Frontend};
 use crate::nearest_backends::{Nearness, retain_nearest};
-use crate::service::protocol_numbers;
+use crate::service::{can_translate, protocol_numbers};
 
 /// All backends that a service may use.
 #[derive(Default)]
@@ -152,7 +152,8 @@ impl Candidates<'_> {
 
     /// Returns the backends of a frontend.
     pub(crate) fn select(&self, service: &LocalService, frontend: &Frontend<'_>) -> Vec<Backend> {
-        let Frontend { key: ServiceKey { address, protocol, .. }, port, backends: scope } = frontend;
+        let Frontend { key: ServiceKey { address, protocol, port: called, .. }, port, backends: scope } =
+            frontend;
         let is_ipv4 = address.is_ipv4();
         let is_in_scope = |candidate: &&Candidate<'_>| match scope {
             BackendScope::All => true,
@@ -165,8 +166,11 @@ impl Candidates<'_> {
             let level = self.clusters.get(&candidate.cluster).map_or(0, |cluster| cluster.level);
             let level = if condition.state == State::Ready { level } else { 0 };
             for (name, backend_protocol, number) in &candidate.ports {
-                if is_same_name(&port.name, name) && protocol_numbers(*backend_protocol).contains(protocol) {
-                    let to = (Address::from(candidate.address), number.get().to_be_bytes());
+                let to = (Address::from(candidate.address), number.get().to_be_bytes());
+                if is_same_name(&port.name, name)
+                    && protocol_numbers(*backend_protocol).contains(protocol)
+                    && can_translate(*protocol, *called, to.1)
+                {
                     let levels = conditions.entry(condition).or_default();
                     // A port with several names is one backend (cilium#45109).
                     levels.entry(level).or_default().entry(to).or_insert(candidate);

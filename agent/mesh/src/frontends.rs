@@ -106,7 +106,10 @@ fn at_other_addresses(service: &LocalService) -> impl Iterator<Item = Frontend<'
     });
     addresses.chain(nodes).flat_map(|(address, number, port)| {
         let inside = at(address, number, port, ServiceKey::INTERNAL, BackendScope::All);
-        inside.chain(at(address, number, port, ServiceKey::EXTERNAL, external.traffic.into()))
+        // Backends on other nodes need masquerading, which cannot change the ports of SCTP.
+        let backends =
+            if port.protocol == Protocol::Sctp { BackendScope::ThisNode } else { external.traffic.into() };
+        inside.chain(at(address, number, port, ServiceKey::EXTERNAL, backends))
     })
 }
 

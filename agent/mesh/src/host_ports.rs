@@ -10,7 +10,7 @@ use landbridge_bpf_maps::{Backend, ServiceKey};
 use landbridge_kvstore_schema::{LocalPod, NamespacedName};
 
 use crate::reserved_ports::ReservedPorts;
-use crate::service::protocol_numbers;
+use crate::service::{can_translate, protocol_numbers};
 use crate::{FullMap, LocalEndpoint, Problem, ServiceSpec};
 
 /// What host ports need to know about this node.
@@ -42,6 +42,10 @@ pub(crate) fn add_to(
             };
             for address in node.addresses.iter().filter(is_wanted) {
                 let [protocol] = *protocol_numbers(port.protocol) else { continue };
+                if !can_translate(protocol, number.get().to_be_bytes(), backend.port) {
+                    problems.insert(Problem::SctpHostPort { pod: pod.clone(), port: number });
+                    continue;
+                }
                 let key = |scope| ServiceKey {
                     address: (*address).into(),
                     port: number.get().to_be_bytes(),

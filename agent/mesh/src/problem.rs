@@ -124,6 +124,11 @@ pub enum Problem {
     #[error("host port {port} of pod {pod} is not reachable: nodes need this port themselves")]
     ReservedHostPort { pod: NamespacedName, port: NonZeroU16 },
     #[error(
+        "host port {port} of pod {pod} is not reachable: nodes cannot change the ports of SCTP; use the same number for \
+         containerPort"
+    )]
+    SctpHostPort { pod: NamespacedName, port: NonZeroU16 },
+    #[error(
         "host port {port} of pod {pod} is not reachable: it does not fit into BPF map {} with {} entries; raise --map-size \
          {}=… of the agent", map.name, map.size, map.name
     )]

@@ -18,6 +18,7 @@ use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Address, Algorithm, ServiceKey, ServiceSettings, SourceKey};
 use landbridge_bpf_verdict::maglev;
+use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
     Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService, NamespacedName,
@@ -551,11 +552,13 @@ fn room_of(spec: &ServiceSpec) -> (usize, usize) {
     (positions, usize::try_from(groups_of(table_len)).unwrap_or(usize::MAX))
 }
 
+/// Whether the datapath can send packets for the port `called` to the port `backend`. SCTP has to keep its ports.
+pub(crate) fn can_translate(protocol: u8, called: [u8; 2], backend: [u8; 2]) -> bool {
+    protocol != SCTP || called == backend
+}
+
 /// The IP protocol numbers for the protocol of a port.
 pub(crate) const fn protocol_numbers(protocol: Protocol) -> &'static [u8] {
-    const TCP: u8 = 6;
-    const UDP: u8 = 17;
-    const SCTP: u8 = 132;
     match protocol {
         Protocol::Tcp => &[TCP],
         Protocol::Udp => &[UDP],

@@ -13,6 +13,7 @@ mod monitor;
 mod outside;
 mod ping_pong;
 mod policy;
+mod sctp;
 mod sockets;
 mod uplinks;
 mod world;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use landbridge_kvstore_schema::{
     CLUSTER_LABEL, ClusterName, LabelExpression, LabelKey, LabelOperator, NamespacedName, ObjectName, Policy,
-    PolicyPeer, PolicyRule, Protocol, Selector,
+    PolicyPeer, PolicyRule, Selector,
 };
 
 use crate::identities::LabelFilter;
@@ -62,12 +62,9 @@ pub(crate) fn fail_closed(
     own: &ClusterName,
 ) -> Vec<String> {
     policy.pod_labels = labels_besides_identities(policy, identity_labels).map(str::to_owned).collect();
-    let (mut of_peers, mut has_sctp) = (BTreeSet::new(), false);
+    let mut of_peers = BTreeSet::new();
     for rule in [&mut policy.ingress, &mut policy.egress].into_iter().flatten().flatten() {
-        let PolicyRule { deny, peers, ports, port_names, .. } = rule;
-        let protocols = ports.iter().flatten().map(|port| port.protocol);
-        let mut protocols = protocols.chain(port_names.iter().map(|port| port.protocol));
-        has_sctp |= protocols.any(|protocol| protocol == Protocol::Sctp);
+        let PolicyRule { deny, peers, .. } = rule;
         let mut denied_elsewhere = Vec::new();
         for peer in peers.iter_mut().flatten() {
             let PolicyPeer::Pods(selector) = peer else { continue };
@@ -98,8 +95,7 @@ pub(crate) fn fail_closed(
              allows none of them, or denies all; use another label"
         )
     });
-    let sctp = has_sctp.then(|| "has SCTP ports, but nodes drop SCTP packets; use TCP or UDP".to_owned());
-    of_peers.chain(sctp).collect()
+    of_peers.collect()
 }
 
 /// Returns the record for a policy that cannot be read: it isolates all pods that the policy may select.

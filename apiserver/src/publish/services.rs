@@ -147,9 +147,7 @@ impl<'a> ServiceBackends<'a> {
 
     /// Describes settings of the service that have no effect.
     pub(super) fn problems(&self) -> impl Iterator<Item = String> {
-        let Service { name, ports, global, affinity, failover, .. } = self.service;
-        let has_sctp = ports.iter().any(|port| port.protocol == Protocol::Sctp);
-        let sctp = || format!("service {name} has SCTP ports, but nodes drop SCTP packets; use TCP or UDP");
+        let Service { name, global, affinity, failover, .. } = self.service;
         let declares = |is_set: Option<bool>| is_set == Some(true);
         let declares_minimum = declares(failover.min_healthy_percent.map(|percent| percent > 0));
         let declares_order = declares(failover.order.as_ref().map(|order| !order.is_empty()));
@@ -168,7 +166,29 @@ impl<'a> ServiceBackends<'a> {
             None
         };
         let failover = failover.map(|problem| format!("service {name} ignores {problem}"));
-        has_sctp.then(sctp).into_iter().chain(failover)
+        self.sctp_problem().into_iter().chain(failover)
+    }
+
+    /// Describes an SCTP port whose packets would need another port. Nodes can only replace their addresses.
+    fn sctp_problem(&self) -> Option<String> {
+        let Service { name, ports, .. } = self.service;
+        ports.iter().filter(|port| port.protocol == Protocol::Sctp).find_map(|port| {
+            let number = port.port;
+            let mut targets =
+                self.backends.values().flatten().filter_map(|backend| backend.local.ports.get(&port.name));
+            if let Some(target) = targets.find(|target| target.port != number) {
+                return Some(format!(
+                    "service {name} does not use backends at port {}, because nodes cannot change the ports of SCTP; \
+                     set targetPort to {number}",
+                    target.port
+                ));
+            }
+            let node_port = port.node_port.given().filter(|node_port| *node_port != number)?;
+            Some(format!(
+                "service {name} does not serve the node port {node_port}, because nodes cannot change the ports of SCTP; \
+                 use the type ClusterIP, or the same number for port and nodePort"
+            ))
+        })
     }
 }
 

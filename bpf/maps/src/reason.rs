@@ -41,7 +41,7 @@ reasons! {
     INVALID_CONNECTION = 135, "CT: Truncated or invalid header";
     /// The packet is too large for the tunnel. Its sender gets an ICMP error.
     FRAGMENTATION_NEEDED = 136, "Fragmentation needed";
-    /// Neither TCP nor UDP nor ICMP. Replies could not be recognised, so SCTP is dropped, too.
+    /// The protocol is not TCP, UDP, SCTP or ICMP, so replies could not be recognised.
     UNKNOWN_TRANSPORT = 137, "CT: Unknown L4 protocol";
     /// The client already has a connection from this port to every backend that was tried.
     CONNECTION_CONFLICT = 138, "CT: Can't create entry from packet";
@@ -68,7 +68,7 @@ reasons! {
     SERVICE_FLOW_EXPIRED = 163, "Unknown connection tracking state";
     /// All ports for masquerading are in use.
     NO_MASQUERADE_PORT = 167, "No mapping for NAT masquerade";
-    /// The packet has neither ports nor an identifier by which a reply could be mapped back.
+    /// A reply could not be mapped back: the packet has no identifier, or the fixed ports of SCTP.
     MASQUERADE_UNSUPPORTED = 168, "Unsupported protocol for NAT masquerade";
     /// A pod sends tunnel packets, which only nodes may do.
     ENCAPSULATION_PROHIBITED = 170, "Encapsulation traffic is prohibited";

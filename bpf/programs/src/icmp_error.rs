@@ -19,6 +19,8 @@ pub const BPF_F_RECOMPUTE_CSUM: u64 = 1;
 /// Position of the "do not fragment" bit of IPv4.
 const DONT_FRAGMENT_OFFSET: usize = ETHERNET_LEN + 6;
 const DONT_FRAGMENT: u8 = 0x40;
+/// The segment size of SCTP packets with segmentation offload. It says nothing about the size of their segments.
+const GSO_BY_FRAGS: u32 = 0xffff;
 const UDP_LEN: u32 = 8;
 
 /// Whether a packet is larger than `mtu` and may not be fragmented. For a GSO packet, the size of its
@@ -50,6 +52,9 @@ pub extern "C" fn is_too_big_global(skb: *mut __sk_buff, flow: *const Flow, mtu:
     let ctx = TcContext::new(skb);
     // SAFETY: the kernel passes a valid context.
     let segment = unsafe { (*skb).gso_size };
+    if segment == GSO_BY_FRAGS {
+        return 0;
+    }
     if segment != 0 {
         let transport = if flow.protocol == protocol::TCP {
             let Ok(offset) = ctx.load::<u8>(usize::from(flow.transport) + 12) else { return 0 };

@@ -7,14 +7,17 @@
 //!
 //! An ICMP error quotes a packet of the other direction. The quoted end is replaced, and the outer address if
 //! it is the same.
+//!
+//! The checksum of SCTP is a CRC of ports and data, and no helper updates it. So only addresses can be replaced.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_csum_diff, programs::TcContext};
 use landbridge_bpf_maps::{Address, Reason};
 use landbridge_bpf_verdict::{
     Flow, Fragment,
-    packet::{CHECKSUM_OFFSET, ETHERNET_LEN, IPV6_LEN, protocol},
+    packet::{CHECKSUM_OFFSET, ETHERNET_LEN, IPV6_LEN, has_ports, protocol},
 };
 
+const EINVAL: i64 = -22;
 const BPF_F_PSEUDO_HDR: u64 = 16;
 /// A checksum of 0 means "none" and is not updated (UDP over IPv4).
 const BPF_F_MARK_MANGLED_0: u64 = 32;
@@ -134,14 +137,17 @@ impl Rewriting {
         } else {
             (flow.destination, flow.destination_port, true)
         };
+        if flow.protocol == protocol::SCTP && port != old_port {
+            return Err(EINVAL);
+        }
         let checksum = checksum(flow.policy_protocol, transport);
         let is_begin = flow.fragment != Fragment::LATER;
         if is_own {
             if self.version == 4 {
                 self.ctx.l3_csum_replace(CHECKSUM_OFFSET, last(&from), last(to), 4)?;
             }
-            // Only ICMP over IPv4 has no addresses in its checksum.
-            if is_begin && flow.policy_protocol != protocol::ICMP {
+            // Only SCTP and ICMP over IPv4 have no addresses in their checksums.
+            if is_begin && !matches!(flow.policy_protocol, protocol::ICMP | protocol::SCTP) {
                 self.address_in_checksum(checksum, &from, to, BPF_F_PSEUDO_HDR | mangled(flow))?;
             }
             self.store_address(ETHERNET_LEN, is_allowed_source, to)?;
@@ -239,11 +245,6 @@ impl Rewriting {
 fn last(address: &Address) -> u64 {
     let [.., last] = address.words();
     u64::from(last)
-}
-
-#[inline(always)]
-fn has_ports(protocol: u8) -> bool {
-    protocol == protocol::TCP || protocol == protocol::UDP
 }
 
 /// Position of a port in the transport header; for an ICMP echo, that of its identifier.

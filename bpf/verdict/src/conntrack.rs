@@ -4,7 +4,7 @@
 //!                first packet        reply, and one more packet          FIN or RST of both sides
 //!  (no entry) ────────────────► opening ─────────────────► established ────────────────────────► closed
 //!                               30 s                       TCP: 8,000 s                          10 s
-//!                                                          else: 60 s
+//!                                                          SCTP: 210 s, else: 60 s
 //! ```
 //!
 //! Each packet extends the lifetime. An expired entry counts as missing. A SYN-ACK is a reply, but does
@@ -40,6 +40,8 @@ const REFRESH_INTERVAL: u32 = coarse_seconds(1);
 const LIFETIME_TCP: u32 = coarse_seconds(8_000);
 const LIFETIME_TCP_CLOSED: u32 = coarse_seconds(10);
 const LIFETIME_OTHER: u32 = coarse_seconds(60);
+/// Seven heartbeats, as in Linux (`nf_conntrack_sctp_timeout_established`).
+const LIFETIME_SCTP: u32 = coarse_seconds(210);
 /// As in Linux (`nf_conntrack_udp_timeout`).
 const LIFETIME_OPENING: u32 = coarse_seconds(30);
 /// How long a connection that is not established surely keeps its masquerading port.
@@ -161,9 +163,10 @@ pub fn new_entry(protocol: u8, peer: u32, flags: u32, now: u64) -> ConnectionEnt
 #[derive(Clone, Copy)]
 pub struct Lifetimes(usize);
 
-/// Lifetimes of other protocols and of TCP, by the flags of an entry with [`HANDSHAKE`].
-static LIFETIMES: [[u32; 32]; 2] = {
-    let mut lifetimes = [[0; 32]; 2];
+/// Lifetimes of other protocols, of TCP and of SCTP, by the flags of an entry with [`HANDSHAKE`]. The fourth row lets
+/// a mask limit the index.
+static LIFETIMES: [[u32; 32]; 4] = {
+    let mut lifetimes = [[0; 32]; 4];
     let mut flags = 0;
     while flags < 32 {
         let is_established = flags & (ConnectionEntry::REPLIED | HANDSHAKE) == ConnectionEntry::REPLIED;
@@ -174,6 +177,7 @@ static LIFETIMES: [[u32; 32]; 2] = {
             (false, true) => LIFETIME_TCP,
             (false, false) => LIFETIME_OPENING,
         };
+        lifetimes[2][flags as usize] = if is_established { LIFETIME_SCTP } else { LIFETIME_OPENING };
         flags += 1;
     }
     lifetimes
@@ -183,6 +187,7 @@ static LIFETIMES: [[u32; 32]; 2] = {
 static ROWS: [u8; 256] = {
     let mut rows = [0; 256];
     rows[protocol::TCP as usize] = 1;
+    rows[protocol::SCTP as usize] = 2;
     rows
 };
 
@@ -195,7 +200,7 @@ impl Lifetimes {
 
     #[inline(always)]
     const fn get(self, flags: u32) -> u32 {
-        LIFETIMES[self.0 & 1][flags as usize & 31]
+        LIFETIMES[self.0 & 3][flags as usize & 31]
     }
 }
 

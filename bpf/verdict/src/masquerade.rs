@@ -142,7 +142,7 @@ pub fn keeps_source<T: Connections>(tables: &T, flow: &Flow, endpoint_tag: u16, 
 ///
 /// # Errors
 /// [`Reason::NO_MASQUERADE_PORT`]; [`Reason::CONNECTION_NOT_TRACKED`] if the map is full; or
-/// [`Reason::MASQUERADE_UNSUPPORTED`] for an ICMP message that is no request.
+/// [`Reason::MASQUERADE_UNSUPPORTED`] for SCTP, and for an ICMP message that is no request.
 #[inline(always)]
 pub fn create_mapping<T: MasqueradeMappings + Connections>(
     tables: &T,
@@ -152,8 +152,8 @@ pub fn create_mapping<T: MasqueradeMappings + Connections>(
     search: PortSearch,
     now: u64,
 ) -> Result<MasqueradeEntry, Reason> {
-    if !has_ports(flow.protocol) && !flow.is_request() {
-        // Replies could not be mapped back.
+    if !matches!(flow.protocol, protocol::TCP | protocol::UDP) && !flow.is_request() {
+        // Replies could not be mapped back: that needs a port or an identifier that can be replaced.
         return Err(Reason::MASQUERADE_UNSUPPORTED);
     }
     let mut key = key_of(flow);

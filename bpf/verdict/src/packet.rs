@@ -44,6 +44,9 @@ pub mod tcp {
     pub const URG: u8 = 32;
 }
 
+/// In [`Flow::tcp_flags`] of an SCTP packet: it opens an association. No rule for TCP reads this bit.
+pub const SCTP_INIT: u8 = 0x80;
+
 /// EtherType of IPv4, in network byte order.
 pub const TYPE_IPV4: [u8; 2] = [0x08, 0x00];
 /// EtherType of IPv6.
@@ -123,9 +126,12 @@ fn read_transport<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Sco
             [_, flow.tcp_flags] = first(flags);
             if has_valid_flags(flow.tcp_flags) { Ok(Scope::Network) } else { Err(Reason::INVALID_CONNECTION) }
         }
-        protocol::UDP => {
-            let [ports, _] = packet.words(at).ok_or(cut_off)?;
+        protocol::UDP | protocol::SCTP => {
+            let [ports, tag] = packet.words(at).ok_or(cut_off)?;
             set_ports(flow, ports);
+            // Only an INIT has the verification tag 0 (RFC 9260, section 8.5.1). Without a branch, for the verifier.
+            let differences = u64::from(tag | u32::from(flow.protocol ^ protocol::SCTP));
+            flow.tcp_flags = differences.wrapping_sub(1).to_be_bytes()[0] & SCTP_INIT;
             Ok(Scope::Network)
         }
         protocol::ICMP | protocol::ICMP6 if is_supported(flow) => icmp::read(packet, at, flow),
@@ -165,8 +171,8 @@ const fn has_valid_flags(flags: u8) -> bool {
 
 /// Whether the transport header starts with a source and a destination port.
 #[inline(always)]
-pub(crate) const fn has_ports(protocol: u8) -> bool {
-    protocol == protocol::TCP || protocol == protocol::UDP
+pub const fn has_ports(protocol: u8) -> bool {
+    protocol == protocol::TCP || protocol == protocol::UDP || protocol == protocol::SCTP
 }
 
 /// Two zero bytes.

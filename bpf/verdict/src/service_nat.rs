@@ -25,7 +25,7 @@ use landbridge_bpf_maps::{
 };
 
 use crate::conntrack::{Connections, is_syn};
-use crate::packet::{Flow, protocol};
+use crate::packet::{Flow, SCTP_INIT, protocol};
 use crate::selection::{Request, Selected, Services, client_key, select, tuple_hash};
 
 /// The map of connections that are translated by packet.
@@ -240,7 +240,10 @@ pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
     let known = tables.service_flow(flow_key)?;
     let flags = tables.connection_flags(&connection_key(flow_key, &known), now)?;
     let is_new_syn = is_syn(flow);
-    let may_change_backend = is_new_syn || flow.policy_protocol == protocol::UDP && !candidates.is_empty();
+    // Clients of SCTP often have a fixed port, so a new association has the entry of the old one.
+    let is_init = flow.policy_protocol == protocol::SCTP && flow.tcp_flags == SCTP_INIT;
+    let may_change_backend =
+        is_new_syn || is_init || flow.policy_protocol == protocol::UDP && !candidates.is_empty();
     if is_new_syn && flags & ConnectionEntry::CLOSED != 0 || may_change_backend && !candidates.has(&known) {
         return None;
     }

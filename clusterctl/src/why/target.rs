@@ -35,6 +35,7 @@ pub(crate) enum Name {
 pub(crate) enum Protocol {
     Tcp,
     Udp,
+    Sctp,
     /// Echo request, as `ping` sends it
     Icmp,
 }
@@ -45,6 +46,7 @@ impl Protocol {
         match self {
             Self::Tcp => 6,
             Self::Udp => 17,
+            Self::Sctp => 132,
             Self::Icmp => 1,
         }
     }
@@ -103,7 +105,7 @@ fn split_port(text: &str) -> anyhow::Result<(&str, Option<u16>, Option<Protocol>
         return Ok(whole);
     }
     let (port, with) = suffix.split_once('/').map_or((suffix, None), |(port, with)| (port, Some(with)));
-    let unknown = || format!("{text:?}: use a protocol as in {port}/udp; there are tcp, udp and icmp");
+    let unknown = || format!("{text:?}: use a protocol as in {port}/udp; there are tcp, udp, sctp and icmp");
     let protocol = with.map(|with| protocol(with).with_context(unknown)).transpose()?;
     let port = port.parse().ok().filter(|port| *port > 0);
     let port = port.with_context(|| format!("{text:?} has an invalid port: use a number from 1 to 65535"))?;
@@ -152,7 +154,7 @@ mod tests {
         for (text, expected) in [
             ("a/shop/db:70000", "invalid port"),
             ("a/shop/db:0", "invalid port"),
-            ("a/shop/db:80/sctp", "tcp, udp and icmp"),
+            ("a/shop/db:80/quic", "tcp, udp, sctp and icmp"),
             ("a//db", "is incomplete"),
             ("a/", "is incomplete"),
             ("", "is incomplete"),

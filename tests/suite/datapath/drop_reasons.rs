@@ -15,7 +15,7 @@ use landbridge_bpf_verdict::conntrack::new_entry;
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{SIZES, identity_of, one_node, open_datapath};
-use super::packets::{self, ACK, DONT_FRAGMENT, FIN, ICMP, ICMP6, Ip, ROUTING, SCTP, SYN, TCP, UDP};
+use super::packets::{self, ACK, DONT_FRAGMENT, FIN, GRE, ICMP, ICMP6, Ip, ROUTING, SYN, TCP, UDP};
 use super::services::run_client;
 use super::trial;
 
@@ -152,7 +152,7 @@ fn drop_in_from_pod(seen: &mut Seen) {
     seen.from_pod(&trial, &packets::ethernet([0x88, 0xcc], &[0; 60]), Reason::UNSUPPORTED_PROTOCOL, OUT);
     let impossible = packets::tcp(40_000, 443, SYN | FIN, b"");
     seen.from_pod(&trial, &Ip::new(POD, FAR, TCP).frame(&impossible), Reason::INVALID_CONNECTION, OUT);
-    seen.from_pod(&trial, &Ip::new(POD, FAR, SCTP).frame(&[0; 32]), Reason::UNKNOWN_TRANSPORT, OUT);
+    seen.from_pod(&trial, &Ip::new(POD, FAR, GRE).frame(&[0; 32]), Reason::UNKNOWN_TRANSPORT, OUT);
     let piece = Ip { fragment: 1, ..Ip::new(POD, FAR, UDP) }.frame(&datagram);
     seen.from_pod(&trial, &piece, Reason::FRAGMENT_NOT_FOUND, OUT);
     let large = packets::udp(40_000, 53, &[0; trial::OVERLAY_MTU as usize]);

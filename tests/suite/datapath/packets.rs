@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 pub(super) const ICMP: u8 = 1;
 pub(super) const TCP: u8 = 6;
 pub(super) const UDP: u8 = 17;
+pub(super) const GRE: u8 = 47;
 pub(super) const ICMP6: u8 = 58;
 pub(super) const SCTP: u8 = 132;
 /// Extension headers of IPv6.

@@ -329,6 +329,7 @@ pub(crate) fn port_text(protocol: u8, port: u16) -> String {
         1 | 58 => format!("ICMP type {port}"),
         6 => format!("port {port}/TCP"),
         17 => format!("port {port}/UDP"),
+        132 => format!("port {port}/SCTP"),
         other => format!("IP protocol {other}"),
     }
 }

@@ -435,7 +435,7 @@ fn naive(
             }
             for (name, of, number) in ports {
                 let is_name = front.0.is_empty() || name.is_empty() || *name == front.0;
-                if is_name && is_protocol(*of) {
+                if is_name && is_protocol(*of) && (protocol != 132 || *number == front.2) {
                     found.insert((ip(address), *number));
                 }
             }

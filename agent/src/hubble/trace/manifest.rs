@@ -7,10 +7,16 @@ use landbridge_bpf_maps::Direction;
 use landbridge_kvstore_schema::{CLUSTER_LABEL, LabelExpression, LabelOperator};
 use serde_json::{Value, json};
 
+use crate::flow::{SCTP, UDP};
+
 /// Returns the manifest for the cluster of the rule's pods.
 pub(super) fn manifest(rule: &MissingRule) -> Value {
     let MissingRule { direction, cluster, namespace, labels, expressions, peer, protocol, port } = rule;
-    let protocol = if *protocol == 17 { "UDP" } else { "TCP" };
+    let protocol = match *protocol {
+        UDP => "UDP",
+        SCTP => "SCTP",
+        _ => "TCP",
+    };
     let (peer, peer_name) = match peer {
         MissingPeer::Address(address) => {
             let bits = if address.is_ipv4() { 32 } else { 128 };

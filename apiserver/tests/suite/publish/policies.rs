@@ -3,7 +3,7 @@
 use landbridge_apiserver::publish::policy_records;
 use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord};
 
-use super::support::{facts, objects, publish};
+use super::support::objects;
 
 const POD_NS: &str = "io.kubernetes.pod.namespace";
 
@@ -112,12 +112,4 @@ fn each_rule_has_its_own_key() {
             "clusterwide.kubernetes/p"
         ]
     );
-}
-
-#[test]
-fn sctp_ports_are_reported() {
-    let text = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: p, namespace: shop}\n\
-                spec: {podSelector: {}, ingress: [{ports: [{port: 80, protocol: SCTP}]}]}\n";
-    let (_, problems) = publish(&objects(text), &facts("a", 1));
-    assert_eq!(problems, ["policy p has SCTP ports, but nodes drop SCTP packets; use TCP or UDP"]);
 }

@@ -187,10 +187,22 @@ fn services_have_all_their_addresses_and_ports() {
     assert_eq!(record["external"], external);
     let backends: Vec<_> = record["backends"].as_object().unwrap().keys().collect();
     assert_eq!(backends, ["10.1.1.3", "fd10:1:1::3"]);
+}
 
-    let sctp = service("", "").replace("name: http, port: 80", "name: http, protocol: SCTP, port: 80");
-    let (_, problems) = publish(&objects(&format!("{NODE}{both}{sctp}")), &facts("a", 1));
-    assert_eq!(problems, ["service shop/web has SCTP ports, but nodes drop SCTP packets; use TCP or UDP"]);
+#[test]
+fn sctp_ports_that_would_have_to_change_are_reported() {
+    let problems = |container_port, spec| {
+        let pod = pod("p", container_port, "10.1.1.3", READY, "");
+        let text = format!("{NODE}{pod}{}", service(spec, ""));
+        publish(&objects(&text.replace("name: http,", "name: http, protocol: SCTP,")), &facts("a", 1)).1
+    };
+    assert_eq!(problems(80, ""), Vec::<String>::new());
+    for (container_port, spec, expected) in
+        [(8080, "", "set targetPort to 80"), (80, ", type: NodePort", "does not serve the node port 30086")]
+    {
+        let found = problems(container_port, spec);
+        assert!(matches!(&found[..], [problem] if problem.contains(expected)), "{found:?}");
+    }
 }
 
 /// The failover settings of the published service, and the problems.

@@ -17,7 +17,7 @@ pub struct Flow {
     pub source_port: [u8; 2],
     /// Port at `destination`, likewise.
     pub destination_port: [u8; 2],
-    /// The port that policy checks: the destination port of TCP and UDP, the type of ICMP.
+    /// The port that policy checks: the destination port of TCP, UDP and SCTP, the type of ICMP.
     pub policy_port: [u8; 2],
     /// IP protocol of the connection; for an ICMP error, that of the quoted packet.
     pub protocol: u8,
@@ -29,7 +29,7 @@ pub struct Flow {
     pub version: u8,
     /// Later fragments have ports of 0 until [`fill_in_ports`](crate::fragment::fill_in_ports).
     pub fragment: Fragment,
-    /// Flags of the TCP header, otherwise 0.
+    /// Flags of the TCP header, or [`SCTP_INIT`](super::SCTP_INIT), otherwise 0.
     pub tcp_flags: u8,
     /// Offset of the transport header in the frame.
     pub transport: u16,

@@ -158,7 +158,6 @@ fn unsupported_packets_are_refused_with_a_reason() {
         parse(&frame(&packet)[..])
     };
     assert!(with(6, 0x40).is_ok(), "do not fragment");
-    assert_eq!(with(9, protocol::SCTP), Err(Reason::UNKNOWN_TRANSPORT));
     assert_eq!(with(9, protocol::ICMP6), Err(Reason::UNKNOWN_TRANSPORT), "ICMPv6 over IPv4");
     assert_eq!(with(9, 47), Err(Reason::UNKNOWN_TRANSPORT));
     assert_eq!(with(0, 0x44), Err(Reason::INVALID_PACKET), "a header of 16 bytes");
@@ -259,7 +258,7 @@ fn extension_headers_are_skipped_up_to_a_limit() {
         Err(Reason::INVALID_PACKET),
         "behind the end"
     );
-    assert_eq!(with(&[(0, 0)], protocol::SCTP, &[0; 20]), Err(Reason::UNKNOWN_TRANSPORT));
+    assert_eq!(with(&[(0, 0)], 47, &[0; 20]), Err(Reason::UNKNOWN_TRANSPORT));
     assert_eq!(with(&[], 59, &[]), Err(Reason::UNKNOWN_TRANSPORT), "no next header");
     // A source route.
     let mut routed = vec![6, 0, 4, 1, 0, 0, 0, 0];
@@ -306,4 +305,12 @@ proptest! {
         let part = parse(&bytes[..]);
         prop_assert!(part == whole || part == Err(Reason::INVALID_PACKET));
     }
+}
+
+#[test]
+fn sctp_has_ports_and_an_init_has_no_verification_tag() {
+    let of = |protocol, tag| flow(&ipv4(A, B, protocol, 0, &[0, 7, 0, 9, 0, 0, 0, tag, 1, 2, 3, 4]));
+    let init = of(protocol::SCTP, 0);
+    assert_eq!((init.source_port, init.policy_port, init.tcp_flags), ([0, 7], [0, 9], SCTP_INIT));
+    assert_eq!([of(protocol::SCTP, 1).tcp_flags, of(protocol::UDP, 0).tcp_flags], [0, 0]);
 }

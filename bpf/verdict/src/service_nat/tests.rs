@@ -243,6 +243,15 @@ fn udp_clients_leave_a_removed_backend_if_there_are_others() {
 }
 
 #[test]
+fn an_sctp_association_stays_with_a_removed_backend_until_the_next_init() {
+    let tables = Tables::default();
+    let of = |backend| Service::new(ServiceKey { protocol: protocol::SCTP, ..SERVICE }, &[backend]);
+    assert_eq!(send(&tables, &of(ONE), [1, 1], SCTP_INIT, 1), Ok(ONE));
+    assert_eq!(send(&tables, &of(TWO), [1, 1], 0, 2), Ok(ONE));
+    assert_eq!(send(&tables, &of(TWO), [1, 1], SCTP_INIT, 3), Ok(TWO));
+}
+
+#[test]
 fn a_missing_reply_entry_is_restored() {
     let tables = Tables::default();
     let service = Service::new(SERVICE, &[ONE, TWO]);

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use fastrand::Rng;
 use landbridge_bpf_loader::maps::Address;
 
-use super::super::packets::{self, DONT_FRAGMENT, ICMP, ICMP6, Ip, MORE, ROUTING, TCP, UDP};
+use super::super::packets::{self, DONT_FRAGMENT, ICMP, ICMP6, Ip, MORE, ROUTING, SCTP, TCP, UDP};
 use super::super::trial::{INTERFACE, OVERLAY_MTU, ROUTER6};
 use super::model::{Arrival, Model, TUNNEL_KEY_SET};
 use super::random_maps;
@@ -81,7 +81,7 @@ fn any_packet_of_service(random: &mut Rng, model: &Model) -> Option<Vec<u8>> {
     Some(ip.frame(&packets::icmp(random_maps::pick(random, &[1, 3, 11]), 1, [0, 0, 5, 0xdc], &inner)))
 }
 
-/// A TCP segment or a UDP datagram.
+/// A TCP segment or a UDP datagram. The ports of SCTP are at the same place.
 fn any_transport(random: &mut Rng, protocol: u8, [source, destination]: [u16; 2], data: &[u8]) -> Vec<u8> {
     if protocol != TCP {
         return packets::udp(source, destination, data);
@@ -135,7 +135,7 @@ fn any_ip(random: &mut Rng, source: Address, destination: Address) -> Ip {
 fn any_payload(random: &mut Rng, ip: &Ip, depth: u8) -> Vec<u8> {
     let [source, destination] = [(); 2].map(|()| u16::from_be_bytes(random_maps::any_port(random)));
     let mut payload = match ip.protocol {
-        TCP | UDP => any_transport(random, ip.protocol, [source, destination], b"data"),
+        TCP | UDP | SCTP => any_transport(random, ip.protocol, [source, destination], b"data"),
         ICMP | ICMP6 if depth > 0 && random.bool() => {
             let kind = random_maps::pick(random, &[1, 2, 3, 4, 11, 12]);
             // Most errors go to the sender of the quoted packet.

@@ -119,7 +119,7 @@ pub(super) fn any_port(random: &mut Rng) -> [u8; 2] {
 }
 
 pub(super) fn any_protocol(random: &mut Rng) -> u8 {
-    pick(random, &[6, 6, 6, 17, 17, 1, 58, 132])
+    pick(random, &[6, 6, 6, 6, 17, 17, 17, 1, 58, 132, 47])
 }
 
 /// Creates a model with random maps. `now` is the monotonic clock.

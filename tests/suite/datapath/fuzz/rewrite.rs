@@ -49,6 +49,7 @@ pub(super) enum End {
 const ICMP: u8 = 1;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
+const SCTP: u8 = 132;
 
 /// Replaces one end of the packet in a frame, whose headers are in `flow`.
 pub(super) fn rewrite(
@@ -91,6 +92,9 @@ impl Edit<'_> {
             End::Source => (flow.origin, flow.source_port),
             End::Destination => (flow.destination, flow.destination_port),
         };
+        if flow.protocol == SCTP && port != old_port {
+            return None;
+        }
         let checksum = at
             + match flow.policy_protocol {
                 TCP => 16,
@@ -104,7 +108,7 @@ impl Edit<'_> {
             if self.version == 4 {
                 self.sum(24, &from.0, &to.0, false)?;
             }
-            if begins && flow.policy_protocol != ICMP {
+            if begins && ![ICMP, SCTP].contains(&flow.policy_protocol) {
                 self.sum(checksum, &from.0, &to.0, is_udp)?;
             }
             self.write_address(14, is_source, to)?;

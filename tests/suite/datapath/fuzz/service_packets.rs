@@ -89,7 +89,12 @@ fn node_address_like(random: &mut Rng, model: &Model, other: Address) -> Option<
 /// A service, mostly with backends that exist.
 pub(super) fn any_service(random: &mut Rng, model: &Model, address: Address) -> (ServiceKey, Service) {
     let scope = pick(random, &[ServiceKey::INTERNAL, ServiceKey::EXTERNAL]);
-    let key = ServiceKey { address, port: any_port(random), protocol: pick(random, &[6, 17]), scope };
+    let key = ServiceKey {
+        address,
+        port: any_port(random),
+        protocol: pick(random, &[6, 6, 6, 17, 17, 17, 132]),
+        scope,
+    };
     let backends: Vec<Backend> = (0..random.u8(..4))
         .map(|_| {
             let at =

@@ -135,7 +135,7 @@ impl Mesh {
         lookup: &PolicyLookup,
         peer: Option<&Labels>,
     ) -> Option<MissingRule> {
-        const PORTS: [u8; 2] = [6, 17];
+        const PORTS: [u8; 3] = [6, 17, 132];
         let record = self.last_pods.get(pod).or_else(|| self.pods.get(pod))?;
         let labels = self.identity_labels(record.identity)?;
         let value = |labels: &Labels, key: &str| labels.get(key).map(|label| label.value().to_owned());
