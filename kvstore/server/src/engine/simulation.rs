@@ -34,7 +34,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use landbridge_kvstore_store::PutRequest;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::Command;
@@ -51,6 +51,7 @@ struct HostState {
     net: Net,
     name: String,
     disk: Mutex<DiskLatency>,
+    is_disk_hanging: watch::Sender<bool>,
 }
 
 struct DiskLatency {
@@ -67,11 +68,20 @@ impl fmt::Debug for Host {
 impl Host {
     fn new(net: Net, name: String, seed: u64) -> Self {
         let disk = DiskLatency { rng: fastrand::Rng::with_seed(seed), max: HEALTHY_DISK };
-        Self(Arc::new(HostState { net, name, disk: Mutex::new(disk) }))
+        Self(Arc::new(HostState {
+            net,
+            name,
+            disk: Mutex::new(disk),
+            is_disk_hanging: watch::Sender::new(false),
+        }))
     }
 
     fn set_disk_latency(&self, max: Duration) {
         self.0.disk.lock().unwrap_or_else(PoisonError::into_inner).max = max;
+    }
+
+    fn set_disk_hanging(&self, is_hanging: bool) {
+        self.0.is_disk_hanging.send_replace(is_hanging);
     }
 }
 
@@ -93,6 +103,7 @@ impl SimulatedHost for Host {
             Duration::from_micros(disk.rng.u64(50..max))
         };
         sleep(latency).await;
+        self.0.is_disk_hanging.subscribe().wait_for(|is_hanging| !is_hanging).await.unwrap();
     }
 }
 
@@ -207,6 +218,40 @@ fn a_snapshot_arrives_over_a_slow_link() {
         Ok(())
     };
     run::in_simulation(1, transfer).unwrap();
+}
+
+/// The writes are enough for several snapshots, and fill the queue of the log.
+#[test]
+fn writes_continue_while_a_disk_hangs() {
+    for (seed, is_leader) in [(1, true), (2, false)] {
+        let writes = async {
+            let mut members = members::Members::start(seed).await?;
+            let put = || Command::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+            members
+                .engine(0)
+                .ok_or("a member is down")?
+                .propose(put())
+                .await
+                .map_err(|error| error.to_string())?;
+            let hanging = (members.resolve(plan::Target::Leader) + usize::from(!is_leader)) % plan::MEMBERS;
+            members.inject(plan::Fault::HangingDisk(plan::Target::Member(hanging))).await?;
+            let engine = members.engine((hanging + 1) % plan::MEMBERS).ok_or("a member is down")?;
+            let mut failures = Vec::new();
+            for _ in 0..2_000 {
+                failures.extend(engine.propose(put()).await.err());
+                // One may be on its way to a leader that is replaced.
+                if failures.len() > usize::from(is_leader) {
+                    return Err(format!("{failures:?}: {members}"));
+                }
+            }
+            members.heal().await?;
+            while members.converged().is_none() {
+                sleep(Duration::from_millis(20)).await;
+            }
+            Ok(())
+        };
+        run::in_simulation(seed, writes).unwrap();
+    }
 }
 
 /// This depends on how openraft chooses the time of an election, which `raft_timeouts` assumes.

@@ -77,8 +77,10 @@ pub(crate) const KINDS: [Kind; 8] = [
 ];
 
 /// Faults of disks and clocks, and replaced members.
-pub(crate) const MACHINE_KINDS: [Kind; 5] = [
+pub(crate) const MACHINE_KINDS: [Kind; 6] = [
     |target| Fault::SlowDisk(target, Duration::from_millis(150)),
+    // The disk hangs for longer than any fault lasts.
+    |target| Fault::SlowDisk(target, Duration::from_secs(4)),
     |target| Fault::Replace(number(target)),
     Fault::FullDisk,
     |target| Fault::ClockJump(target, 3600),

@@ -147,7 +147,7 @@ impl Members {
         self.running.lock().unwrap()[number].clone()
     }
 
-    fn resolve(&self, target: Target) -> usize {
+    pub(super) fn resolve(&self, target: Target) -> usize {
         match target {
             Target::Member(number) => number,
             Target::Leader => {
@@ -220,6 +220,8 @@ impl Members {
                 self.net.block(&other, &one);
             }
             Fault::SlowDisk(target, max) => self.all[self.resolve(target)].host.set_disk_latency(max),
+            Fault::HangingDisk(target) => self.all[self.resolve(target)].host.set_disk_hanging(true),
+            Fault::FullDisk(target) => self.all[self.resolve(target)].disk.set_capacity(Some(0)),
             Fault::ClockJump(target, seconds) => {
                 let clock = &self.all[self.resolve(target)].clock;
                 clock.ahead_seconds.fetch_add(seconds, Ordering::Relaxed);
@@ -331,6 +333,8 @@ impl Members {
         self.net.heal();
         for member in &self.all {
             member.host.set_disk_latency(HEALTHY_DISK);
+            member.host.set_disk_hanging(false);
+            member.disk.set_capacity(None);
         }
         if let Some(number) = self.without_disk {
             self.start_missing().await?;

@@ -38,6 +38,10 @@ pub(super) enum Fault {
     Cable(usize),
     /// Each write to the disk takes up to this long.
     SlowDisk(Target, Duration),
+    /// No write to the disk completes.
+    HangingDisk(Target),
+    /// No file can grow.
+    FullDisk(Target),
     /// The clock jumps by this many seconds.
     ClockJump(Target, i64),
     /// The member is removed, and a new one is added in its place.
@@ -71,7 +75,7 @@ pub(super) fn phases(seed: u64) -> Vec<Phase> {
     (0..FAULTS)
         .map(|_| {
             let target = if rng.u8(..3) < 2 { Target::Leader } else { Target::Member(rng.usize(..MEMBERS)) };
-            let fault = match rng.u8(..18) {
+            let fault = match rng.u8(..20) {
                 0 | 1 => Fault::Kill(target),
                 2 | 3 => Fault::PowerLoss(target),
                 4 => Fault::PowerLossOfAll,
@@ -84,6 +88,8 @@ pub(super) fn phases(seed: u64) -> Vec<Phase> {
                 12 => Fault::ClockJump(target, rng.i64(-7200..7200)),
                 13 | 14 => Fault::Replace(rng.usize(..MEMBERS)),
                 15 | 16 => lose_disk(&mut rng),
+                17 => Fault::HangingDisk(target),
+                18 => Fault::FullDisk(target),
                 _ => Fault::MoveLeader(rng.usize(..MEMBERS)),
             };
             Phase {
