@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 
-use crate::{cache::Cache, cargo, process, workspace};
+use crate::{cache::Cache, cargo, process, setup, workspace};
 
 /// The last commit in which apiserver and agents compute everything again after each change.
 const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
@@ -29,7 +29,14 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
+    let needs_no_peer =
+        |option: &OsString| ["--alone", "--help", "--peer", "-h"].iter().any(|name| option == name);
     if args.name == "kvstore" {
+        if !args.rest.iter().any(needs_no_peer) {
+            let cache = Cache::open()?;
+            setup::build_on_demand(&setup::ETCD, &cache)?;
+            args.rest.extend(["--peer".into(), setup::ETCD.programs(&cache).join("server").into()]);
+        }
         build("landbridge-kvstore", &workspace::root())?;
     }
     if args.name == "kubernetes" || args.name == "flows" {
@@ -40,8 +47,6 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     if args.name == "kubernetes" {
         build("landbridge-kvstore", &workspace::root())?;
     }
-    let needs_no_peer =
-        |option: &OsString| ["--alone", "--help", "--peer", "-h"].iter().any(|name| option == name);
     let needs_programs = args.name != "datapath" || has_policies(&args.rest);
     let programs =
         [("source", "landbridge-apiserver"), ("mesh", "landbridge-agent"), ("datapath", "landbridge-agent")];

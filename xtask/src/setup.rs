@@ -21,7 +21,7 @@ mod packages;
 mod plan;
 mod tools;
 
-use std::{process::Command, time::Instant};
+use std::{path::PathBuf, process::Command, time::Instant};
 
 use anyhow::{Context, bail};
 
@@ -30,6 +30,8 @@ use crate::{
     process,
 };
 use facts::Facts;
+pub(crate) use go_module::ETCD;
+use go_module::GoModule;
 use plan::{Extras, Plan, Step, plan};
 
 /// Install the tools for builds, tests and the demo
@@ -98,6 +100,16 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     finish(&planned)?;
     println!("setup: done ({:.0?})", start.elapsed());
     Ok(())
+}
+
+/// Builds programs that only some commands need, unless the cache has them. Returns the Go compiler.
+pub(crate) fn build_on_demand(module: &'static GoModule, cache: &Cache) -> anyhow::Result<PathBuf> {
+    let go = gather::go()
+        .with_context(|| format!("{} needs Go 1.21 or newer: see https://go.dev/dl", module.name))?;
+    if !module.is_built(cache) {
+        run_step(&Step::BuildPrograms { of: module, go: go.clone() }, &cache.lock()?)?;
+    }
+    Ok(go)
 }
 
 /// Prints a warning if setup fails. For commands that work partly without it.

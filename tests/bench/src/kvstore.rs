@@ -11,8 +11,10 @@
 //! - If a case fails, the reason is printed and the table has no value.
 
 mod bulk;
+mod failover;
 mod lease;
 mod load;
+mod pods;
 mod requests;
 mod server;
 mod watch;
@@ -29,7 +31,7 @@ use crate::datapath::median;
 use crate::report::{Goal, Report, Row};
 use server::{Contender, Program};
 
-/// Requests, watches and leases of the store, compared with etcd
+/// Requests, watches, leases and failover of the store, compared with etcd
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Case to run, such as put-100; can be repeated [default: all]
@@ -50,6 +52,9 @@ pub(crate) struct Args {
     /// Path of landbridge-kvstore [default: the one of this build]
     #[arg(long, value_name = "FILE")]
     ours: Option<PathBuf>,
+    /// Path of etcd, such as that of version 3.5 in ~/.cache/landbridge/peers [default: etcd 3.7]
+    #[arg(long, value_name = "FILE")]
+    peer: Option<PathBuf>,
     /// Update the table in docs/benchmarks.md
     #[arg(long)]
     write: bool,
@@ -83,7 +88,8 @@ const fn metric(name: &'static str, unit: &'static str, goal: Goal) -> Metric {
     Metric { name, unit, goal }
 }
 
-const CASES: [&[Case]; 4] = [requests::CASES, bulk::CASES, watch::CASES, lease::CASES];
+const CASES: [&[Case]; 6] =
+    [requests::CASES, bulk::CASES, watch::CASES, lease::CASES, failover::CASES, pods::CASES];
 
 impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
@@ -97,8 +103,11 @@ impl Args {
             |case: &&Case| self.cases.is_empty() || self.cases.iter().any(|name| name == case.name);
         let chosen: Vec<&Case> = all.into_iter().filter(is_chosen).collect();
         let ours = Contender::new(Program::Landbridge, self.ours.clone(), self.dir.clone())?;
-        let peer =
-            if self.alone { None } else { Some(Contender::new(Program::Etcd, None, self.dir.clone())?) };
+        let peer = if self.alone {
+            None
+        } else {
+            Some(Contender::new(Program::Etcd, self.peer.clone(), self.dir.clone())?)
+        };
         let scale = if self.quick {
             Scale { time: Duration::from_secs(2), divisor: 20 }
         } else {

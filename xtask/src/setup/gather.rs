@@ -29,11 +29,7 @@ pub(crate) fn gather(cache: &Cache) -> anyhow::Result<Facts> {
         Distro::DebianLike { .. } | Distro::Other { .. } => None,
     };
     let go_programs = |is_built| {
-        if is_built {
-            GoPrograms::Built
-        } else {
-            GoPrograms::Missing { go: kubernetes::find_go(on_path("go")) }
-        }
+        if is_built { GoPrograms::Built } else { GoPrograms::Missing { go: go() } }
     };
     let has_apt = !matches!(distro, Distro::Other { .. });
     Ok(Facts {
@@ -54,6 +50,11 @@ pub(crate) fn gather(cache: &Cache) -> anyhow::Result<Facts> {
         disks: disks(cache)?,
         distro,
     })
+}
+
+/// Finds a Go that can build the modules in `tests`.
+pub(crate) fn go() -> Option<PathBuf> {
+    kubernetes::find_go(on_path("go"))
 }
 
 /// Reads which packages apt can install, from the present package lists.

@@ -1,4 +1,4 @@
-//! Builds programs of other projects from the Go modules in `tests/hubble` and `tests/prometheus`, for tests.
+//! Builds programs of other projects from the Go modules in `tests/etcd`, `tests/hubble` and `tests/prometheus`.
 
 use std::{
     fs,
@@ -32,6 +32,14 @@ pub(crate) struct GoModule {
     /// Of a build on 2 cores.
     pub(crate) minutes: u8,
 }
+
+pub(crate) const ETCD: GoModule = GoModule {
+    folder: "etcd",
+    name: "etcd 3.7",
+    tags: "",
+    packages: &["go.etcd.io/etcd/server/v3", "go.etcd.io/etcd/etcdctl/v3", "go.etcd.io/etcd/etcdutl/v3"],
+    minutes: 2,
+};
 
 pub(crate) const HUBBLE: GoModule = GoModule {
     folder: "hubble",
@@ -75,7 +83,12 @@ impl GoModule {
         locked.publish(staging.path(), &Path::new(PEERS).join(self.folder))
     }
 
-    fn path(&self) -> PathBuf {
+    /// The folder of the programs, once they are built.
+    pub(crate) fn programs(&self, cache: &Cache) -> PathBuf {
+        cache.peers().join(self.folder).join("bin")
+    }
+
+    pub(crate) fn path(&self) -> PathBuf {
         workspace::root().join("tests").join(self.folder)
     }
 

@@ -33,7 +33,7 @@ pub(super) struct Contender {
 /// A running cluster of one or more members.
 #[derive(Debug)]
 pub(super) struct Cluster {
-    members: Vec<Etcd>,
+    pub(super) members: Vec<Etcd>,
     _dir: TempDir,
 }
 
@@ -74,13 +74,24 @@ impl Contender {
 
     /// Starts a new cluster with this number of members.
     pub(super) async fn start(&self, members: usize) -> Result<Cluster> {
-        let dir = tempfile::Builder::new()
-            .prefix("bench-")
-            .tempdir_in(&self.dir)
-            .with_context(|| format!("cannot create a folder in {}", self.dir.display()))?;
+        self.start_with(members, None).await
+    }
+
+    /// Creates a temporary folder on the disk to measure.
+    pub(super) fn folder(&self) -> Result<TempDir> {
+        let folder = tempfile::Builder::new().prefix("bench-").tempdir_in(&self.dir);
+        folder.with_context(|| format!("cannot create a folder in {}", self.dir.display()))
+    }
+
+    /// Starts a new cluster whose first member may have its write-ahead log in another directory.
+    pub(super) async fn start_with(&self, members: usize, mut wal_dir: Option<PathBuf>) -> Result<Cluster> {
+        let dir = self.folder()?;
         let start = |member: EtcdMember| {
             let mut command = Command::new(&self.binary);
             command.args(["--log-level", "error", "--quota-backend-bytes", "8589934592"]);
+            if let Some(wal_dir) = wal_dir.take() {
+                command.arg("--wal-dir").arg(wal_dir);
+            }
             member.spawn(command)
         };
         let members = EtcdMember::cluster(dir.path(), members)?.into_iter().map(start);

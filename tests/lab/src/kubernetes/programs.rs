@@ -21,6 +21,10 @@ impl KubernetesPrograms {
         self.program("kubectl")
     }
 
+    pub fn kube_apiserver(&self) -> PathBuf {
+        self.program("kube-apiserver")
+    }
+
     pub fn coredns(&self) -> PathBuf {
         self.program("coredns")
     }
