@@ -129,7 +129,8 @@ impl Agent {
         let (socket_checks, checks) = watch::channel(());
         let (slow_start_file, slow_starts) = SlowStartFile::open(&config.state_dir);
         let (announcer, announced, addresses) = AddressAnnouncer::new(&uplinks)?;
-        let (prober, health) = HealthProber::new(cidr.of_each_family(cidr.router()), network.pod_mtu, probed)
+        let this_node = NodeRef { cluster: config.cluster.clone(), node: config.node.clone() };
+        let (prober, health) = HealthProber::new(this_node.clone(), cidr.of_each_family(cidr.router()), network.pod_mtu, probed)
             .context("cannot open a raw socket for probes")?;
         let mut registry = landbridge_daemon::metrics::registry("agent", env!("CARGO_PKG_VERSION"));
 
@@ -179,7 +180,7 @@ impl Agent {
             audited: config.policy_audit_mode.then_some(audited),
             maps: MapPressure::new(usage, config.map_sizes)?,
         };
-        let (reporter, reports) = Reporter::new(client.clone(), &config.node, sources);
+        let (reporter, reports) = Reporter::new(client.clone(), this_node, sources);
         let metrics = NodeMetrics { cluster: config.cluster.clone(), view: view.clone(), reports };
         registry.register_collector(Box::new(metrics));
         let (readiness, checks_to_pass) = ReadinessChecks::new();

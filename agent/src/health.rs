@@ -6,7 +6,8 @@
 //!               └────────────────────────── replies ◄─────────────────────────────────────────────┘
 //! ```
 //!
-//! The kernel of the other node replies, not its agent. So a restarting agent does not look like a dead node.
+//! The kernel of the other node replies, not its agent. So a restarting agent does not look like a dead node. Agents
+//! send notices about changes to the router addresses of other nodes.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -16,15 +17,22 @@ use std::net::IpAddr;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use landbridge_agent_mesh::{HealthOptions, NodePath, NodeRef, Probe, Prober, Reachability};
+use landbridge_agent_mesh::{HealthOptions, NodePath, NodeRef, Prober, Reachability};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::icmp::{Echo, EchoSocket};
+use crate::icmp::{Echo, EchoSocket, Message};
 
-/// Nodes to probe, with the health address of each.
-pub(crate) type Targets = BTreeMap<NodeRef, IpAddr>;
+/// Nodes to probe.
+pub(crate) type Targets = BTreeMap<NodeRef, TargetAddresses>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TargetAddresses {
+    pub(crate) health: IpAddr,
+    /// Where notices for the node go.
+    pub(crate) router: IpAddr,
+}
 
 /// Results of the probes.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -48,7 +56,7 @@ pub(crate) struct HealthProber {
     /// One for each IP family of the pods.
     sockets: Vec<EchoSocket>,
     prober: Prober,
-    /// Probed nodes by health address.
+    /// Probed nodes by health address and by router address.
     nodes: BTreeMap<IpAddr, NodeRef>,
     targets: watch::Receiver<Targets>,
     /// Whether targets were set, even if there were none.
@@ -65,6 +73,7 @@ impl HealthProber {
     /// # Errors
     /// Without `CAP_NET_RAW`, or if no interface has the addresses.
     pub(crate) fn new(
+        this_node: NodeRef,
         routers: impl Iterator<Item = IpAddr>,
         packet_len: u32,
         targets: watch::Receiver<Targets>,
@@ -75,12 +84,10 @@ impl HealthProber {
             identifier: u16::from_be_bytes([high, low]),
             secret: RandomState::new().hash_one(std::process::id()),
         };
+        let packet_len = u16::try_from(packet_len).unwrap_or(u16::MAX);
         let task = Self {
             sockets: routers.map(|router| EchoSocket::open(router, echo)).collect::<Result<_, _>>()?,
-            prober: Prober::new(HealthOptions {
-                packet_len: u16::try_from(packet_len).unwrap_or(u16::MAX),
-                ..HealthOptions::default()
-            }),
+            prober: Prober::new(HealthOptions { packet_len, ..HealthOptions::default() }, this_node),
             nodes: BTreeMap::new(),
             targets,
             has_targets: false,
@@ -118,9 +125,7 @@ impl HealthProber {
                 continue;
             }
             next_tick = now + TICK;
-            for probe in self.prober.due(now) {
-                self.send(&probe);
-            }
+            self.send_due(now);
             self.publish();
         }
     }
@@ -128,16 +133,31 @@ impl HealthProber {
     fn set_targets(&mut self) {
         self.has_targets = true;
         let targets = self.targets.borrow_and_update().clone();
-        self.nodes = targets.iter().map(|(node, address)| (*address, node.clone())).collect();
-        self.prober.set_targets(Instant::now(), targets);
+        self.nodes.clear();
+        for (node, addresses) in &targets {
+            self.nodes.extend([addresses.health, addresses.router].map(|address| (address, node.clone())));
+        }
+        let targets = targets.into_iter().map(|(node, addresses)| (node, addresses.health));
+        self.prober.set_targets(Instant::now(), targets.collect());
     }
 
-    fn send(&self, probe: &Probe) {
-        let address = probe.address;
+    fn send_due(&mut self, now: Instant) {
+        for probe in self.prober.due(now) {
+            self.send(probe.address, |socket| socket.send(probe.address, probe.sequence, probe.len));
+        }
+        for (node, notice) in self.prober.due_notices(now) {
+            let Some(router) = self.targets.borrow().get(&node).map(|addresses| addresses.router) else {
+                continue;
+            };
+            self.send(router, |socket| socket.send_notice(router, &notice));
+        }
+    }
+
+    fn send(&self, address: IpAddr, send: impl FnOnce(&EchoSocket) -> io::Result<()>) {
         let Some(socket) = self.sockets.iter().find(|socket| socket.has_family_of(address)) else { return };
-        if let Err(error) = socket.send(address, probe.sequence, probe.len) {
+        if let Err(error) = send(socket) {
             // The prober treats it as a lost packet.
-            debug!(node = %probe.target, %address, %error, "probe not sent");
+            debug!(%address, %error, "probe or notice not sent");
         }
     }
 
@@ -145,11 +165,15 @@ impl HealthProber {
         for socket in &self.sockets {
             for _ in 0..REPLY_BATCH_LEN {
                 match socket.receive() {
-                    Ok(Some((source, sequence))) => {
-                        if let Some(node) = self.nodes.get(&source) {
+                    Ok(Some((source, message))) => match (self.nodes.get(&source), message) {
+                        (Some(node), Message::Reply(sequence)) => {
                             self.prober.on_reply(Instant::now(), node, sequence);
                         }
-                    }
+                        (Some(node), Message::Notice(notice)) => {
+                            self.prober.on_notice(Instant::now(), node, &notice);
+                        }
+                        (None, _) => {}
+                    },
                     // An ICMP error about an earlier probe. The socket still works.
                     Err(error) if is_path_error(&error) => {}
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,

@@ -1,12 +1,14 @@
 //! ICMP echo requests and replies (RFC 792, RFC 4443) for health probes.
 //!
-//! The payload is a secret of this process, so that other machines cannot forge a reply.
+//! The payload is a secret of this process, so that other machines cannot forge a reply. A notice is an
+//! echo request, too, because firewalls that let probes pass then also let it pass.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::task::{Context, Poll};
 
+use landbridge_agent_mesh::Notice;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, socket_with};
 use tokio::net::UdpSocket;
 
@@ -22,8 +24,17 @@ const SECRET: Range<usize> = 8..16;
 
 /// Length of an echo request without its IP header, in bytes.
 const ECHO_LEN: usize = SECRET.end;
-/// Longer packets are truncated: they are no replies to a probe.
-const PACKET_LEN: usize = 256;
+/// Longer packets are truncated. The longest notice fits.
+const PACKET_LEN: usize = 512;
+/// The header of a notice. Its text follows, filled up with a zero to an even length.
+const NOTICE: Echo = Echo { identifier: 0, secret: u64::from_be_bytes(*b"lbnotice") };
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Message {
+    /// The reply to the probe with this sequence number.
+    Reply(u16),
+    Notice(Notice),
+}
 
 /// Creates the echo requests of one process and recognises the replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,8 +45,9 @@ pub(crate) struct Echo {
 
 impl Echo {
     /// Encodes an echo request of an IP family.
-    fn request(self, sequence: u16, is_ipv6: bool) -> [u8; ECHO_LEN] {
-        let mut packet = [0; ECHO_LEN];
+    fn request(self, sequence: u16, data: &[u8], is_ipv6: bool) -> Vec<u8> {
+        let mut packet = [&[0; ECHO_LEN], data].concat();
+        packet.resize(packet.len().next_multiple_of(2), 0);
         packet[0] = REQUEST[usize::from(is_ipv6)];
         packet[IDENTIFIER].copy_from_slice(&self.identifier.to_be_bytes());
         packet[SEQUENCE].copy_from_slice(&sequence.to_be_bytes());
@@ -46,20 +58,24 @@ impl Echo {
         packet
     }
 
-    /// Returns the sequence number of a reply. `None` if the packet is no reply to this process.
+    /// Returns `None` if the packet is neither a reply to this process nor a notice.
     ///
     /// An IPv4 packet begins with its IP header, an IPv6 packet does not.
-    fn parse_reply(self, packet: &[u8], is_ipv6: bool) -> Option<u16> {
+    fn parse(self, packet: &[u8], is_ipv6: bool) -> Option<Message> {
         let header_len =
             if is_ipv6 { 0 } else { (usize::from(packet.first()? & 0x0f) * 4).max(IP_HEADER[0]) };
-        let echo = packet.get(header_len..)?.first_chunk::<ECHO_LEN>()?;
-        let sequence = u16::from_be_bytes([echo[6], echo[7]]);
-        let mut expected = self.request(sequence, is_ipv6);
-        expected[0] = REPLY[usize::from(is_ipv6)];
+        let (header, data) = packet.get(header_len..)?.split_first_chunk::<ECHO_LEN>()?;
+        let sequence = u16::from_be_bytes([header[6], header[7]]);
         // The kernel has verified the checksum.
-        let is_reply = echo[..CHECKSUM.start] == expected[..CHECKSUM.start]
-            && echo[CHECKSUM.end..] == expected[CHECKSUM.end..];
-        is_reply.then_some(sequence)
+        let is = |types: [u8; 2], echo: Self| {
+            header[..CHECKSUM.start] == [types[usize::from(is_ipv6)], 0]
+                && header[IDENTIFIER] == echo.identifier.to_be_bytes()
+                && header[SECRET] == echo.secret.to_be_bytes()
+        };
+        if is(REQUEST, NOTICE) {
+            return Notice::parse(str::from_utf8(data).ok()?.trim_end_matches('\0')).map(Message::Notice);
+        }
+        is(REPLY, self).then_some(Message::Reply(sequence))
     }
 }
 
@@ -102,7 +118,7 @@ impl EchoSocket {
 
     /// Sends a request. `packet_len` is the length of its IP packet, which is filled up with zeros.
     pub(crate) fn send(&self, address: IpAddr, sequence: u16, packet_len: Option<u16>) -> io::Result<()> {
-        let mut request = self.echo.request(sequence, self.is_ipv6).to_vec();
+        let mut request = self.echo.request(sequence, &[], self.is_ipv6);
         // Zeros do not change the checksum.
         let header = IP_HEADER[usize::from(self.is_ipv6)];
         let len = packet_len.map_or(0, |len| usize::from(len).saturating_sub(header));
@@ -110,15 +126,20 @@ impl EchoSocket {
         self.socket.try_send_to(&request, SocketAddr::new(address, 0)).map(drop)
     }
 
-    /// Returns source and sequence number of the next packet, or `None` if it is no reply to this process.
+    /// Sends a notice to the router address of a node.
+    pub(crate) fn send_notice(&self, address: IpAddr, notice: &Notice) -> io::Result<()> {
+        let request = NOTICE.request(0, notice.to_string().as_bytes(), self.is_ipv6);
+        self.socket.try_send_to(&request, SocketAddr::new(address, 0)).map(drop)
+    }
+
+    /// Returns the next packet with its source, or `None` if it is not for this process.
     ///
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] without a packet; errors of the socket.
-    pub(crate) fn receive(&self) -> io::Result<Option<(IpAddr, u16)>> {
+    pub(crate) fn receive(&self) -> io::Result<Option<(IpAddr, Message)>> {
         let mut packet = [0; PACKET_LEN];
         let (len, from) = self.socket.try_recv_from(&mut packet)?;
-        let sequence = self.echo.parse_reply(&packet[..len], self.is_ipv6);
-        Ok(sequence.map(|sequence| (from.ip(), sequence)))
+        Ok(self.echo.parse(&packet[..len], self.is_ipv6).map(|message| (from.ip(), message)))
     }
 
     /// Returns whether the socket has a packet, or wakes the task when it has one.
@@ -134,7 +155,7 @@ mod tests {
     use super::*;
 
     /// Builds the packet that a raw socket receives after a request: the type changes, and with it the checksum.
-    fn reply(mut request: [u8; ECHO_LEN], options: usize, is_ipv6: bool) -> Vec<u8> {
+    fn reply(mut request: Vec<u8>, options: usize, is_ipv6: bool) -> Vec<u8> {
         request[0] = REPLY[usize::from(is_ipv6)];
         let mut packet = if is_ipv6 { Vec::new() } else { vec![0; IP_HEADER[0] + options * 4] };
         if let Some(version_and_len) = packet.first_mut() {
@@ -148,27 +169,39 @@ mod tests {
         #[test]
         fn a_reply_matches_its_request(identifier: u16, secret: u64, sequence: u16, is_ipv6: bool, options in 0usize..=10) {
             let echo = Echo { identifier, secret };
-            let request = echo.request(sequence, is_ipv6);
+            let request = echo.request(sequence, &[], is_ipv6);
             prop_assert!(is_ipv6 || checksum(&request) == 0, "the checksum of a packet with a correct checksum is 0");
             let packet = reply(request, options, is_ipv6);
-            prop_assert_eq!(echo.parse_reply(&packet, is_ipv6), Some(sequence));
+            prop_assert_eq!(echo.parse(&packet, is_ipv6), Some(Message::Reply(sequence)));
             let other = Echo { secret: secret.wrapping_add(1), ..echo };
-            prop_assert_eq!(other.parse_reply(&packet, is_ipv6), None);
+            prop_assert_eq!(other.parse(&packet, is_ipv6), None);
         }
 
         #[test]
         fn other_packets_are_ignored(packet in prop::collection::vec(any::<u8>(), 0..80), is_ipv6: bool) {
             let echo = Echo { identifier: 7, secret: 0x1234_5678_9abc_def0 };
-            prop_assert_eq!(echo.parse_reply(&packet, is_ipv6), None);
+            prop_assert_eq!(echo.parse(&packet, is_ipv6), None);
         }
+    }
+
+    #[test]
+    fn a_notice_is_read_but_the_kernels_reply_to_it_is_not() {
+        let echo = Echo { identifier: 7, secret: 9 };
+        for text in ["paris", "rome", &format!("paris/{}", ["node"; 50].join("."))] {
+            assert_eq!(checksum(&NOTICE.request(0, text.as_bytes(), false)), 0);
+            let request = NOTICE.request(0, text.as_bytes(), true);
+            assert_eq!(echo.parse(&request, true), Some(Message::Notice(Notice::parse(text).unwrap())));
+            assert_eq!(echo.parse(&reply(request, 0, true), true), None);
+        }
+        assert_eq!(echo.parse(&NOTICE.request(0, b"\x1b[2J", true), true), None);
     }
 
     #[test]
     fn an_own_request_is_no_reply() {
         let echo = Echo { identifier: 7, secret: 9 };
-        let mut packet = reply(echo.request(3, false), 0, false);
+        let mut packet = reply(echo.request(3, &[], false), 0, false);
         packet[IP_HEADER[0]] = REQUEST[0];
-        assert_eq!(echo.parse_reply(&packet, false), None);
-        assert_eq!(echo.parse_reply(&echo.request(3, true), true), None);
+        assert_eq!(echo.parse(&packet, false), None);
+        assert_eq!(echo.parse(&echo.request(3, &[], true), true), None);
     }
 }

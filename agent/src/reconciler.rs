@@ -22,7 +22,7 @@ mod faults;
 mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -45,7 +45,7 @@ use crate::datapath_writer::{DatapathWriter, NetworkChanged};
 use crate::endpoints::{EndpointRequest, EndpointTable, Endpoints};
 use crate::faults::{FaultRequest, Faults};
 use crate::feeds::{NumberedEvent, PREFIXES};
-use crate::health::{Health, Targets};
+use crate::health::{Health, TargetAddresses, Targets};
 use crate::health_check_ports::HealthChecks;
 use crate::netlink::{AddressChanges, Netlink};
 use crate::node_network::{NodeNetwork, Uplinks};
@@ -482,8 +482,8 @@ impl Reconciler {
         let cidr = self.endpoints.cidr();
         let nodes = self.mesh.remote_nodes().into_iter();
         let target = |node: MeshNode| {
-            let address = node.health.into_iter().find(|address| cidr.has_family_of(*address))?;
-            Some((node.name, address))
+            let usable = |all: Vec<IpAddr>| all.into_iter().find(|address| cidr.has_family_of(*address));
+            Some((node.name, TargetAddresses { health: usable(node.health)?, router: usable(node.routers)? }))
         };
         nodes.filter_map(target).collect()
     }

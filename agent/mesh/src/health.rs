@@ -17,18 +17,40 @@
 //! - After two lost probes, a target is probed three times as often. So single lost packets do not make it
 //!   unreachable.
 //! - A late reply counts, too: a path with varying delay still works.
-//! - Each fourth probe has the size of a full packet ([`PathMtu`]).
+//! - Each fourth probe has the size of a full packet ([`path_mtu`]).
 //! - New connections avoid a node as soon as it is unreachable. Existing ones get more time, because most of them
 //!   survive a short interruption: after 5 s without a reply the node is *lost*, and they are closed.
+//!
+//! In a large mesh, nodes share the work (`docs/decisions/0006-shared-probes.md`):
+//!
+//! - A node *watches* some targets at every interval ([`roles`]), and *sweeps* all others in turn.
+//! - If a target stops or starts to reply, the node sends a [`Notice`] to the others.
+//! - A notice makes its receiver probe at once. Only a node's own probes change what it considers reachable.
 
+mod notices;
 mod path_mtu;
+mod roles;
+mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
-use self::path_mtu::PathMtu;
+use landbridge_kvstore_schema::ClusterName;
+
+pub use self::notices::Notice;
+use self::notices::NoticeQueue;
+use self::roles::Role;
+use self::target::{Change, Target};
 use crate::NodeRef;
+
+/// Time between two probes of the sweep: 30 a second.
+const SWEEP_INTERVAL: Duration = Duration::from_micros(33_334);
+/// If two nodes of a cluster change within this time, all of its nodes are probed.
+const ESCALATION_WINDOW: Duration = Duration::from_secs(2);
+/// Number of other nodes of a cluster that are probed when one has changed.
+const SAMPLES: usize = 4;
 
 /// Timing of health checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +83,11 @@ impl HealthOptions {
     /// Time without a reply until a target is unreachable.
     fn timeout(&self) -> Duration {
         self.interval * self.lost + self.reply_timeout()
+    }
+
+    /// Time between two probes of a target that may have failed.
+    fn fast_interval(&self) -> Duration {
+        self.interval / 3
     }
 
     /// Time for the reply to a single probe.
@@ -109,90 +136,50 @@ pub struct NodePath {
     pub mtu: Option<u16>,
 }
 
-/// Decides when to send probes, and evaluates the replies.
+/// Decides when to send probes and notices, and evaluates the replies.
 #[derive(Clone, Debug)]
 pub struct Prober {
     options: HealthOptions,
+    this_node: NodeRef,
     targets: BTreeMap<NodeRef, Target>,
-    /// No probe and no timeout is due before this time; `None` without targets. Replies only postpone both, so
-    /// they do not change it.
+    /// No probe and no timeout is due before this time; `None` without targets.
     deadline: Option<Instant>,
-}
-
-/// Number of probes whose replies are accepted: those of the last 4.8 s, or 1.6 s at the fast rate.
-const MAX_PENDING: usize = 16;
-
-#[derive(Clone, Debug)]
-struct Target {
-    address: IpAddr,
-    state: State,
-    next_probe: Instant,
-    next_sequence: u16,
-    /// Probes without a reply: sequence number and time, oldest first.
-    pending: Vec<(u16, Instant)>,
-    /// Time of the last reply, or of the first probe.
-    last_reply: Option<Instant>,
-    /// Number of probes since the last reply.
-    lost: u32,
-    /// When `lost` reached [`HealthOptions::lost`].
-    limit_reached: Option<Instant>,
-    round_trip: Option<Duration>,
-    is_lost: bool,
-    mtu: PathMtu,
-    /// The last probe with a size: its sequence number, size and time. `None` once it is answered or lost.
-    sized: Option<(u16, u16, Instant)>,
-}
-
-/// One of this many probes tests which packet size the path forwards.
-const SIZED_PROBES: u16 = 4;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    /// No reply yet. Counts as reachable.
-    New,
-    Reachable,
-    Unreachable,
-    /// Replies again since this time. Counts as unreachable.
-    Recovering(Instant),
+    /// Whether a target has become reachable or unreachable since the roles were assigned.
+    are_roles_stale: bool,
+    /// The last target of the sweep, and when the next one is due. `None` if all targets are watched.
+    sweep: Option<(NodeRef, Instant)>,
+    /// The node of each cluster that changed last, and when.
+    last_changes: BTreeMap<ClusterName, (NodeRef, Instant)>,
+    notices: NoticeQueue,
 }
 
 impl Prober {
     /// A prober without targets.
-    pub fn new(options: HealthOptions) -> Self {
-        Self { options, targets: BTreeMap::new(), deadline: None }
+    pub fn new(options: HealthOptions, this_node: NodeRef) -> Self {
+        Self {
+            options,
+            this_node,
+            targets: BTreeMap::new(),
+            deadline: None,
+            are_roles_stale: false,
+            sweep: None,
+            last_changes: BTreeMap::new(),
+            notices: NoticeQueue::default(),
+        }
     }
 
     /// Sets the targets. Existing targets keep their state, even if their address changes.
     pub fn set_targets(&mut self, now: Instant, targets: BTreeMap<NodeRef, IpAddr>) {
         self.targets.retain(|node, _| targets.contains_key(node));
-        let count = u32::try_from(targets.len()).unwrap_or(u32::MAX).max(1);
+        self.last_changes.retain(|_, (node, _)| targets.contains_key(node));
         // Spreads the probes over an interval, so that a thousand targets are not probed at once.
-        let step = self.options.interval / count;
-        for (index, (node, address)) in (0_u32..).zip(targets) {
-            let target = self.targets.entry(node).or_insert_with(|| Target {
-                address,
-                state: State::New,
-                next_probe: now + step * index,
-                next_sequence: 0,
-                pending: Vec::new(),
-                last_reply: None,
-                lost: 0,
-                limit_reached: None,
-                round_trip: None,
-                is_lost: false,
-                mtu: PathMtu::new(self.options.packet_len),
-                sized: None,
-            });
-            if target.address != address {
-                // Replies from the old address do not count. The new address gets the full time to reply.
-                target.address = address;
-                target.pending.clear();
-                target.last_reply = Some(now);
-                target.lost = 0;
-                target.limit_reached = None;
-            }
+        let times = spread(now, self.options.interval, targets.len());
+        for ((node, address), first_probe) in targets.into_iter().zip(times) {
+            let new = || Target::new(address, first_probe, &self.options);
+            self.targets.entry(node).or_insert_with(new).set_address(address, now);
         }
-        self.deadline = self.targets.values().map(|target| target.deadline(&self.options)).min();
+        self.assign_roles(now);
+        self.deadline = (!self.targets.is_empty()).then_some(now);
     }
 
     /// Returns the probes to send now. Also marks targets as unreachable whose timeout is over.
@@ -202,45 +189,75 @@ impl Prober {
         if self.deadline.is_none_or(|deadline| now < deadline) {
             return probes;
         }
-        self.deadline = None;
+        self.advance_sweep(now);
         for (node, target) in &mut self.targets {
-            let mut deadline = target.deadline(&options);
-            if deadline <= now {
-                target.check_timeout(now, &options);
-                if target.next_probe <= now {
-                    let (sequence, len) = target.send(now, &options);
-                    probes.push(Probe { target: node.clone(), address: target.address, sequence, len });
-                }
-                deadline = target.deadline(&options);
+            if target.deadline(&options).is_none_or(|deadline| now < deadline) {
+                continue;
             }
-            self.deadline = Some(self.deadline.map_or(deadline, |earliest| earliest.min(deadline)));
+            let was_reachable = target.is_reachable();
+            target.check_timeout(now, &options);
+            self.are_roles_stale |= was_reachable != target.is_reachable();
+            if let Some((sequence, len)) = target.send_if_due(now, &options) {
+                probes.push(Probe { target: node.clone(), address: target.address(), sequence, len });
+            }
         }
+        for Probe { target: node, .. } in &probes {
+            if self.targets.get_mut(node).is_some_and(|target| target.take_failure(now, &options)) {
+                self.on_change(now, node, Change::Failed);
+            }
+        }
+        if self.are_roles_stale {
+            self.assign_roles(now);
+        }
+        let deadlines = self.targets.values().filter_map(|target| target.deadline(&options));
+        self.deadline = deadlines.chain(self.sweep.as_ref().map(|(_, at)| *at)).min();
         probes
+    }
+
+    /// Returns the notices to send now, each with its receiver. Call it after [`due`](Self::due).
+    pub fn due_notices(&mut self, now: Instant) -> Vec<(NodeRef, Notice)> {
+        self.notices.due(now)
     }
 
     /// Handles a reply. Ignores replies to unknown probes, and duplicates.
     pub fn on_reply(&mut self, now: Instant, node: &NodeRef, sequence: u16) {
-        let options = self.options;
-        if let Some(target) = self.targets.get_mut(node) {
-            target.on_reply(now, sequence, &options);
+        let Some(target) = self.targets.get_mut(node) else { return };
+        let was_reachable = target.is_reachable();
+        let change = target.on_reply(now, sequence, &self.options);
+        if !was_reachable {
+            self.are_roles_stale |= target.is_reachable();
+            self.deadline = Some(now);
+        }
+        if let Some(change) = change {
+            self.on_change(now, node, change);
+        }
+    }
+
+    /// Handles a notice of a target. Nodes of other clusters may only send notices about their own cluster.
+    pub fn on_notice(&mut self, now: Instant, sender: &NodeRef, notice: &Notice) {
+        let is_allowed = [&self.this_node.cluster, notice.cluster()].contains(&&sender.cluster);
+        if let Some(sender) = self.targets.get(sender).filter(|_| is_allowed) {
+            // To a node that was cut off itself, all others seem to have changed.
+            let only_unreachable = !sender.is_reachable() && matches!(notice, Notice::Cluster(_));
+            self.check(now, notice, only_unreachable);
         }
     }
 
     /// When to call [`due`](Self::due) next; `None` without targets. The time may be in the past.
-    pub const fn next_deadline(&self) -> Option<Instant> {
-        self.deadline
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.deadline.into_iter().chain(self.notices.deadline()).min()
     }
 
     /// Whether every target has replied or timed out.
     ///
     /// This takes at most 1.65 s from the first targets, if [`due`](Self::due) is called in time.
     pub fn is_settled(&self) -> bool {
-        self.targets.values().all(|target| target.state != State::New)
+        !self.targets.values().any(Target::is_new)
     }
 
     pub fn reachability(&self) -> Reachability {
         let unreachable = || self.targets.iter().filter(|(_, target)| !target.is_reachable());
-        let lost = unreachable().filter(|(_, target)| target.is_lost);
+        let lost = unreachable().filter(|(_, target)| target.is_lost());
         Reachability {
             unreachable: unreachable().map(|(node, _)| node.clone()).collect(),
             lost: lost.map(|(node, _)| node.clone()).collect(),
@@ -249,100 +266,82 @@ impl Prober {
 
     /// Health of the paths to all targets.
     pub fn paths(&self) -> BTreeMap<NodeRef, NodePath> {
-        let path = |target: &Target| NodePath {
-            reachable: target.is_reachable(),
-            round_trip: target.round_trip,
-            mtu: target.mtu.limit(),
+        self.targets.iter().map(|(node, target)| (node.clone(), target.path())).collect()
+    }
+
+    /// Lets tests show that failures are found without the sweep.
+    #[cfg(test)]
+    pub(crate) fn postpone_sweep(&mut self) {
+        self.sweep.iter_mut().for_each(|(_, due)| *due += Duration::from_hours(1));
+    }
+
+    fn assign_roles(&mut self, now: Instant) {
+        self.are_roles_stale = false;
+        let nodes: Vec<_> = self.targets.iter().map(|(node, target)| (node, target.is_reachable())).collect();
+        let roles = roles::assign(&self.this_node, &nodes);
+        let has_swept = roles.contains(&Role::Swept);
+        for (target, role) in self.targets.values_mut().zip(roles) {
+            target.set_role(role, now, &self.options);
+        }
+        // Each node begins at another place.
+        let start = || (self.this_node.clone(), now + SWEEP_INTERVAL);
+        self.sweep = has_swept.then(|| self.sweep.take().unwrap_or_else(start));
+    }
+
+    fn advance_sweep(&mut self, now: Instant) {
+        let Some((last, due)) = self.sweep.as_mut().filter(|(_, due)| *due <= now) else { return };
+        *due = (*due + SWEEP_INTERVAL).max(now);
+        let in_turn = self.targets.range((Excluded(&*last), Unbounded)).chain(&self.targets);
+        let Some((node, _)) = { in_turn }.find(|(_, target)| target.role() == Role::Swept) else { return };
+        last.clone_from(node);
+        if let Some(target) = self.targets.get_mut(last) {
+            target.wake(now, &self.options);
+        }
+    }
+
+    /// Reacts to a change that no notice has announced: looks at other nodes of the cluster, and notifies others.
+    fn on_change(&mut self, now: Instant, node: &NodeRef, change: Change) {
+        let cluster = &node.cluster;
+        let last = self.last_changes.insert(cluster.clone(), (node.clone(), now));
+        let is_second = last.is_some_and(|(other, at)| other != *node && now < at + ESCALATION_WINDOW);
+        let notice = if is_second {
+            let notice = Notice::Cluster(cluster.clone());
+            self.check(now, &notice, false);
+            notice
+        } else {
+            let of_cluster = self.targets.iter_mut().filter(|(other, _)| other.cluster == *cluster);
+            let samples = of_cluster.map(|(_, target)| target).filter(|target| target.could_show(change));
+            samples.take(SAMPLES).for_each(|target| target.suspect(now, &self.options));
+            Notice::Node(node.clone())
         };
-        self.targets.iter().map(|(node, target)| (node.clone(), path(target))).collect()
+        if self.targets[node].role() != Role::Watched {
+            let own = &self.this_node.cluster;
+            let receivers = self.targets.keys().filter(|receiver| cluster == own || receiver.cluster == *own);
+            self.notices.push(now, notice, receivers.cloned().collect());
+        }
+        self.deadline = Some(now);
+    }
+
+    /// Probes the nodes that a notice is about.
+    fn check(&mut self, now: Instant, notice: &Notice, only_unreachable: bool) {
+        let mut targets: Vec<&mut Target> = match notice {
+            Notice::Node(node) => self.targets.get_mut(node).into_iter().collect(),
+            Notice::Cluster(cluster) => {
+                let of_cluster = self.targets.iter_mut().filter(|(node, _)| node.cluster == *cluster);
+                of_cluster.map(|(_, target)| target).collect()
+            }
+        };
+        targets.retain(|target| !(only_unreachable && target.is_reachable()));
+        let times = spread(now, self.options.fast_interval(), targets.len());
+        for (target, at) in targets.into_iter().zip(times) {
+            target.on_notice(at, &self.options);
+            self.deadline = Some(now);
+        }
     }
 }
 
-impl Target {
-    const fn is_reachable(&self) -> bool {
-        matches!(self.state, State::New | State::Reachable)
-    }
-
-    /// Returns the sequence number and the size of a probe.
-    fn send(&mut self, now: Instant, options: &HealthOptions) -> (u16, Option<u16>) {
-        let sequence = self.next_sequence;
-        self.next_sequence = sequence.wrapping_add(1);
-        if self.pending.len() == MAX_PENDING {
-            self.pending.remove(0);
-        }
-        self.pending.push((sequence, now));
-        self.last_reply.get_or_insert(now);
-        self.lost = self.lost.saturating_add(1);
-        if self.lost >= options.lost {
-            self.limit_reached.get_or_insert(now);
-        }
-        let in_doubt = self.lost >= 2 && self.state != State::Unreachable;
-        self.next_probe = now + if in_doubt { options.interval / 3 } else { options.interval };
-        (sequence, sequence.is_multiple_of(SIZED_PROBES).then(|| self.send_sized(now, sequence)))
-    }
-
-    /// Returns the size of a probe.
-    fn send_sized(&mut self, now: Instant, sequence: u16) -> u16 {
-        if let Some((_, len, sent_at)) = self.sized
-            // Otherwise the node itself may be gone.
-            && self.last_reply.is_some_and(|reply| reply > sent_at)
-        {
-            self.mtu.on_loss(len);
-        }
-        let len = self.mtu.next_len();
-        self.sized = Some((sequence, len, now));
-        len
-    }
-
-    fn on_reply(&mut self, now: Instant, sequence: u16, options: &HealthOptions) {
-        let Some(index) = self.pending.iter().position(|(sent, _)| *sent == sequence) else { return };
-        // Earlier probes stay pending, because their replies may still arrive.
-        let (_, sent_at) = self.pending.remove(index);
-        if let Some((_, len, _)) = self.sized.take_if(|(sized, ..)| *sized == sequence) {
-            self.mtu.on_reply(len);
-        }
-        self.round_trip = Some(now.saturating_duration_since(sent_at));
-        let gap = self.last_reply.map(|time| now.saturating_duration_since(time)).unwrap_or_default();
-        self.last_reply = Some(now);
-        self.is_lost = false;
-        self.lost = 0;
-        self.limit_reached = None;
-        self.next_probe = self.next_probe.max(sent_at + options.interval);
-        self.state = match self.state {
-            State::New | State::Reachable => State::Reachable,
-            State::Unreachable => State::Recovering(now),
-            State::Recovering(_) if gap > options.recovery_timeout() => State::Recovering(now),
-            State::Recovering(since) if now.saturating_duration_since(since) >= options.hold_down => {
-                State::Reachable
-            }
-            State::Recovering(since) => State::Recovering(since),
-        };
-    }
-
-    /// When the target becomes unreachable without another reply; `None` if it is, or if too few probes were
-    /// sent.
-    fn times_out_at(&self, options: &HealthOptions) -> Option<Instant> {
-        let last_reply = self.last_reply?;
-        match self.state {
-            State::Unreachable => None,
-            State::Recovering(_) => Some(last_reply + options.recovery_timeout()),
-            State::New | State::Reachable => {
-                let limit_reached = self.limit_reached?;
-                Some((last_reply + options.timeout()).max(limit_reached + options.reply_timeout()))
-            }
-        }
-    }
-
-    /// When the next probe or the timeout is due.
-    fn deadline(&self, options: &HealthOptions) -> Instant {
-        self.times_out_at(options).map_or(self.next_probe, |timeout| timeout.min(self.next_probe))
-    }
-
-    fn check_timeout(&mut self, now: Instant, options: &HealthOptions) {
-        if self.times_out_at(options).is_some_and(|at| at <= now) {
-            self.state = State::Unreachable;
-        }
-        let silence = self.last_reply.map(|time| now.saturating_duration_since(time)).unwrap_or_default();
-        self.is_lost = self.state == State::Unreachable && silence >= options.loss_timeout;
-    }
+/// Returns `count` times at equal distances within `duration` from `start`.
+fn spread(start: Instant, duration: Duration, count: usize) -> impl Iterator<Item = Instant> {
+    let count = u32::try_from(count).unwrap_or(u32::MAX);
+    (0..count).map(move |index| start + duration / count * index)
 }

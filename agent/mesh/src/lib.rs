@@ -49,7 +49,7 @@ mod traffic;
 mod transition_rules;
 
 pub use address_claims::{AddressClaims, ClaimAction, MacAddress};
-pub use health::{HealthOptions, NodePath, Probe, Prober, Reachability};
+pub use health::{HealthOptions, NodePath, Notice, Probe, Prober, Reachability};
 pub use map_contents::{MapContents, MapWrite, ServiceSpec};
 pub use map_limits::{FullMap, MapLimits};
 pub use mesh::{

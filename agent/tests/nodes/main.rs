@@ -10,6 +10,7 @@ mod ipv6;
 mod leftovers;
 mod mesh;
 mod monitor;
+mod notices;
 mod outside;
 mod ping_pong;
 mod policy;

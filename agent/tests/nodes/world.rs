@@ -55,21 +55,27 @@ impl World {
     /// Starts two nodes with two pods each. The pods have no network yet. The store has the cluster and the
     /// nodes.
     pub(crate) fn start(stem: &str) -> Self {
-        Self::start_with(stem, false)
+        Self::start_with(stem, 2, false)
+    }
+
+    /// Starts the nodes `a1` to `a<nodes>`.
+    pub(crate) fn start_nodes(stem: &str, nodes: u8) -> Self {
+        Self::start_with(stem, nodes, false)
     }
 
     /// Starts the same nodes without IPv4 addresses, except for that of the loopback interface.
     pub(crate) fn start_without_ipv4(stem: &str) -> Self {
-        Self::start_with(stem, true)
+        Self::start_with(stem, 2, true)
     }
 
-    fn start_with(stem: &str, is_ipv6: bool) -> Self {
-        let spec =
-            LabSpec::new(LabName::unique(stem).unwrap()).with_clusters(1, 2, 2).with_pods(PodWiring::Unwired);
+    fn start_with(stem: &str, nodes: u8, is_ipv6: bool) -> Self {
+        let spec = LabSpec::new(LabName::unique(stem).unwrap())
+            .with_clusters(1, nodes, 2)
+            .with_pods(PodWiring::Unwired);
         let lab = Lab::start(if is_ipv6 { spec.without_ipv4() } else { spec }).unwrap();
         let etcd = Etcd::start_on(&lab.host("a1").unwrap()).unwrap();
         let world = Self { lab, etcd };
-        world.publish_cluster();
+        world.publish_cluster(nodes);
         world
     }
 
@@ -113,10 +119,11 @@ impl World {
         value.strip_suffix(b"\n").filter(|value| !value.is_empty()).map(<[u8]>::to_vec)
     }
 
-    fn publish_cluster(&self) {
+    fn publish_cluster(&self, nodes: u8) {
         let config = ClusterConfig { id: origin().cluster_id, capabilities: Capabilities::default() };
         self.put(&cluster_config_key(&cluster()), config.encode());
-        for node in ["a1", "a2"] {
+        for number in 1..=nodes {
+            let node = &format!("a{number}");
             let addresses = self.host(node).node_addresses().unwrap();
             self.publish_node(
                 node,

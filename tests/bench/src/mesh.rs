@@ -21,6 +21,8 @@ use records::Size;
 
 const FULL: Size = Size { clusters: 250, nodes: 4, endpoints: 1_000 };
 const QUICK: Size = Size { clusters: 10, nodes: 4, endpoints: 100 };
+/// For the number of probes.
+const MANY_NODES: Size = Size { clusters: 4, nodes: 250, endpoints: 0 };
 /// Changes in one measurement, and the pause after each. One change is too short for the resolution of the CPU time, 10 ms.
 const CHANGES: (usize, Duration) = (5_000, Duration::from_millis(2));
 /// The earlier build needs seconds for each.
@@ -39,6 +41,7 @@ struct Figures {
     start_cpu_seconds: f64,
     change_cpu_ms: f64,
     endpoint_memory_bytes: f64,
+    probes_per_second: f64,
 }
 
 impl Args {
@@ -74,6 +77,7 @@ impl Args {
                     |of| of.endpoint_memory_bytes,
                     Goal::RatioAtMost(0.333),
                 ),
+                row("probes of a node among 1,000", "1/s", |of| of.probes_per_second, Goal::AtMost(100.0)),
                 row("start of an agent: CPU", "s", |of| of.start_cpu_seconds, Goal::None),
             ],
         })
@@ -88,6 +92,7 @@ fn store(size: Size) -> Result<Store> {
 }
 
 fn figures(program: &Path, size: Size, (changes, pause): (usize, Duration)) -> Result<Figures> {
+    let probes_per_second = Agent::start(program, store(MANY_NODES)?)?.measure_probes()?;
     let without_endpoints = Size { endpoints: 0, ..size };
     let empty = Agent::start(program, store(without_endpoints)?)?;
     let empty_mib = empty.memory_mib()?;
@@ -104,5 +109,5 @@ fn figures(program: &Path, size: Size, (changes, pause): (usize, Duration)) -> R
     );
     let change_cpu_ms = agent.measure_changes(size, changes, pause)?;
     eprintln!("{}: {change_cpu_ms:.3} ms of CPU per change", program.display());
-    Ok(Figures { start_cpu_seconds, change_cpu_ms, endpoint_memory_bytes })
+    Ok(Figures { start_cpu_seconds, change_cpu_ms, endpoint_memory_bytes, probes_per_second })
 }

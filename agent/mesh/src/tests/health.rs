@@ -1,6 +1,8 @@
 //! The prober in a simulated network with seeded loss, seeded delay and simulated time.
 
-use std::collections::BTreeMap;
+mod shared;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::fixture::{ip, node_ref};
@@ -45,7 +47,7 @@ impl Network {
         let mut network = Self {
             start,
             now: start,
-            prober: Prober::new(HealthOptions::default()),
+            prober: Prober::new(HealthOptions::default(), node_ref("a", "a1")),
             replies: BTreeMap::new(),
             sent: 0,
             has_b1: false,
@@ -87,6 +89,7 @@ impl Network {
                     self.replies.insert((self.now + delay, self.sent), (probe.target, probe.sequence));
                 }
             }
+            self.prober.due_notices(self.now);
             while let Some(entry) = self.replies.first_entry().filter(|entry| entry.key().0 <= self.now) {
                 let (node, sequence) = entry.remove();
                 self.prober.on_reply(self.now, &node, sequence);
@@ -266,7 +269,7 @@ fn targets_can_be_added_moved_and_removed() {
 #[test]
 fn duplicate_and_unexpected_replies_are_ignored() {
     let start = Instant::now();
-    let mut prober = Prober::new(HealthOptions::default());
+    let mut prober = Prober::new(HealthOptions::default(), node_ref("a", "a1"));
     let b1 = node_ref("b", "b1");
     prober.set_targets(start, BTreeMap::from([(b1.clone(), ip("10.2.1.2"))]));
     let probes = prober.due(start);
@@ -283,18 +286,47 @@ fn duplicate_and_unexpected_replies_are_ignored() {
     assert!(!prober.reachability().is_reachable(&b1));
 }
 
-#[test]
-fn probes_are_spread_over_the_interval() {
-    let targets: Vec<_> = (0..100).map(|index| (format!("n{index}"), format!("10.2.{index}.2"))).collect();
-    let targets: Vec<_> = targets.iter().map(|(node, address)| (node.as_str(), address.as_str())).collect();
-    let mut network = Network::new(&targets);
-    let mut at_once: BTreeMap<Duration, u32> = BTreeMap::new();
-    // A dead node gets no more probes than others, once it is unreachable.
-    network.run(MINUTE, |node, at| {
-        *at_once.entry(at).or_default() += 1;
+/// Returns the times of all probes to `count` targets, of which one is dead.
+fn probe_times(count: usize, duration: Duration) -> Vec<(Duration, String)> {
+    let names: Vec<String> = (0..count).map(|index| format!("n{index}")).collect();
+    let mut network = Network::new(&names.iter().map(|node| (node.as_str(), "10.2.1.2")).collect::<Vec<_>>());
+    let mut times = Vec::new();
+    network.run(duration, |node, at| {
+        times.push((at, node.to_owned()));
         (node != "n7").then(|| millis(5))
     });
-    assert!(at_once.values().all(|count| *count <= 2), "{:?}", at_once.values().max());
-    let expected = 100 * 60_000 / 300;
-    assert!((expected..expected + 120).contains(&network.sent), "{} probes", network.sent);
+    times
+}
+
+#[test]
+fn probes_are_spread_over_the_interval() {
+    let times = probe_times(25, MINUTE);
+    assert!(times.chunk_by(|one, other| one.0 == other.0).all(|at_once| at_once.len() <= 2));
+    // A dead node gets no more probes than others, once it is unreachable.
+    let expected = 25 * 60_000 / 300;
+    assert!((expected..expected + 40).contains(&times.len()), "{} probes", times.len());
+}
+
+#[test]
+fn a_thousand_nodes_get_fewer_than_a_hundred_probes_a_second_and_each_gets_some() {
+    let mut times = probe_times(1_000, millis(36_000));
+    // At the start, all are probed.
+    times.retain(|(at, _)| *at >= millis(2_000));
+    assert!(times.windows(100).all(|hundred| hundred[99].0 > hundred[0].0 + millis(1_000)));
+    assert_eq!(times.iter().map(|(_, node)| node).collect::<BTreeSet<_>>().len(), 1_000);
+}
+
+#[test]
+fn a_large_cluster_that_becomes_slow_stays_in_use_and_gets_no_flood_of_probes() {
+    let names: Vec<String> = (0..100).map(|index| format!("n{index}")).collect();
+    let mut network = Network::new(&names.iter().map(|node| (node.as_str(), "10.2.1.2")).collect::<Vec<_>>());
+    network.run(millis(2_000), |_, _| Some(millis(5)));
+    let slow = |_: &str, _| Some(millis(700));
+    network.run(millis(2_000), slow);
+    assert_eq!(network.prober.reachability().unreachable, BTreeSet::new());
+    let before = network.sent;
+    network.run(millis(10_000), slow);
+    // The sweep repeats its probes until the first reply arrives.
+    assert!(network.sent - before < 2_500, "{} probes", network.sent - before);
+    assert_eq!(network.prober.reachability().unreachable, BTreeSet::new());
 }

@@ -147,6 +147,24 @@ impl Agent {
         Ok((used - idle_share * elapsed).max(0.0) * 1000.0 / changes as f64)
     }
 
+    /// Returns the echo requests per second that the node sends, as its kernel counts them.
+    pub(super) fn measure_probes(&self) -> Result<f64> {
+        let sent = || -> Result<f64> {
+            let counters = std::fs::read_to_string(format!("/proc/{}/net/snmp", self.process.id()))?;
+            // A line of names, then one of values.
+            let mut lines =
+                counters.lines().filter(|line| line.starts_with("IcmpMsg:")).map(str::split_whitespace);
+            let (names, values) = lines.next().zip(lines.next()).context("the node has sent no ICMP")?;
+            let (_, value) = names.zip(values).find(|(name, _)| *name == "OutType8").context("no probes")?;
+            Ok(value.parse()?)
+        };
+        // Until the nodes count as lost.
+        sleep(IDLE_TIME);
+        let (before, start) = (sent()?, Instant::now());
+        sleep(IDLE_TIME);
+        Ok((sent()? - before) / start.elapsed().as_secs_f64())
+    }
+
     /// Waits until the agent has written its maps for the first time.
     async fn wait_for_report(&self, client: &mut Client) -> Result<()> {
         let key = NodeReport::key(&ObjectName::new(NODE)?).to_string();
