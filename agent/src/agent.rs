@@ -130,8 +130,9 @@ impl Agent {
         let (slow_start_file, slow_starts) = SlowStartFile::open(&config.state_dir);
         let (announcer, announced, addresses) = AddressAnnouncer::new(&uplinks)?;
         let this_node = NodeRef { cluster: config.cluster.clone(), node: config.node.clone() };
-        let (prober, health) = HealthProber::new(this_node.clone(), cidr.of_each_family(cidr.router()), network.pod_mtu, probed)
-            .context("cannot open a raw socket for probes")?;
+        let (prober, health) =
+            HealthProber::new(this_node.clone(), cidr.of_each_family(cidr.router()), network.pod_mtu, probed)
+                .context("cannot open a raw socket for probes")?;
         let mut registry = landbridge_daemon::metrics::registry("agent", env!("CARGO_PKG_VERSION"));
 
         let node = reconciler::Node {

@@ -3,11 +3,13 @@
 //!
 //! - The report in the store has a lease, so that it expires when the agent is gone.
 //! - Every agent writes reports, and every agent and apiserver reads them. Measured values such as round trips
-//!   change all the time, so a report that differs only in them waits, the longer the larger it is.
+//!   change all the time, so a report that differs only in them waits: the longer, the larger the report and the
+//!   cluster are.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landbridge_agent_mesh::NodeRef;
 use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
@@ -29,6 +31,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Limits of what a node writes on average, in bytes per second.
 const MAX_CHANGE_RATE: u32 = 20_000;
 const MAX_MEASUREMENT_RATE: u32 = 200;
+/// The limit for measured values of all nodes together.
+const MAX_CLUSTER_MEASUREMENT_RATE: u32 = 1_000;
 /// How long a report remains after the agent has crashed.
 const LEASE_TTL: Duration = Duration::from_secs(10);
 /// Longest wait for the reconciler.
@@ -38,6 +42,7 @@ const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Reporter {
     client: KvClient,
+    cluster: ClusterName,
     key: String,
     sources: ReportSources,
     /// The last report, for the metrics. `None` while the node cannot be measured.
@@ -66,12 +71,13 @@ impl Reporter {
     /// Creates a reporter and a receiver of the latest report.
     pub(crate) fn new(
         client: KvClient,
-        node: &ObjectName,
+        NodeRef { cluster, node }: NodeRef,
         sources: ReportSources,
     ) -> (Self, watch::Receiver<Option<NodeReport>>) {
         let (latest, reports) = watch::channel(None);
-        let key = NodeReport::key(node).to_string();
-        let reporter = Self { client, key, sources, latest, lease: None, written: None, is_failing: false };
+        let key = NodeReport::key(&node).to_string();
+        let reporter =
+            Self { client, cluster, key, sources, latest, lease: None, written: None, is_failing: false };
         (reporter, reports)
     }
 
@@ -111,10 +117,12 @@ impl Reporter {
             Ok(unwritten) => unwritten,
             Err(error) => return self.withdraw(&chain(&error)),
         };
-        let report = NodeReport { unwritten, ..self.sources.report(stats) };
+        let mut report = NodeReport { unwritten, ..self.sources.report(stats) };
         self.latest.send_replace(Some(report.clone()));
+        let nodes = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
+        report.limit_paths();
         if let Some((written, at)) = &self.written
-            && !is_due(written, &report, at.elapsed())
+            && !is_due(written, &report, at.elapsed(), nodes)
         {
             return;
         }
@@ -176,6 +184,7 @@ impl ReportSources {
             applied_revision: status.applied_revision,
             synced: status.synced_clusters,
             paths,
+            omitted_paths: BTreeMap::new(),
             endpoints: status.endpoints,
             drops: drops.into_iter().map(drop_count).collect(),
             maps,
@@ -195,14 +204,18 @@ impl ReportSources {
     }
 }
 
-/// Whether `report` is written, `age` after `written`.
-fn is_due(written: &NodeReport, report: &NodeReport, age: Duration) -> bool {
+/// Whether `report` is written, `age` after `written`, in a cluster with this number of nodes.
+fn is_due(written: &NodeReport, report: &NodeReport, age: Duration, nodes: usize) -> bool {
     if written == report {
         return false;
     }
-    let rate = if state(written) == state(report) { MAX_MEASUREMENT_RATE } else { MAX_CHANGE_RATE };
-    let bytes = u32::try_from(report.encode().len()).unwrap_or(u32::MAX);
-    age >= Duration::from_secs(1) * bytes / rate
+    let [bytes, nodes] = [report.encode().len(), nodes].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+    let time = |rate| Duration::from_secs(1) * bytes / rate;
+    if state(written) == state(report) {
+        age >= time(MAX_MEASUREMENT_RATE).max(time(MAX_CLUSTER_MEASUREMENT_RATE) * nodes)
+    } else {
+        age >= time(MAX_CHANGE_RATE)
+    }
 }
 
 /// Returns the report with all measured values reduced to whether there are any.
@@ -213,6 +226,7 @@ fn state(report: &NodeReport) -> NodeReport {
     for path in state.paths.values_mut().flat_map(BTreeMap::values_mut) {
         path.round_trip_micros = path.round_trip_micros.min(1);
     }
+    state.omitted_paths.values_mut().for_each(|omitted| omitted.longest_round_trip_micros = 0);
     for drop in &mut state.drops {
         (drop.packets, drop.bytes) = (drop.packets.min(1), 0);
     }
@@ -247,7 +261,7 @@ async fn lost(lease: &mut Option<LeaseKeeper>) {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_kvstore_schema::MapUsage;
+    use landbridge_kvstore_schema::{MapUsage, PathCounts};
 
     use super::*;
 
@@ -272,7 +286,7 @@ mod tests {
     fn changes_are_written_at_once_and_measured_values_later() {
         let (second, minute) = (Duration::from_secs(1), Duration::from_mins(1));
         let written = report(3);
-        assert!(!is_due(&written, &written, 60 * minute));
+        assert!(!is_due(&written, &written, 60 * minute, 4));
         let changes: [fn(&mut NodeReport); 7] = [
             |report| path(report).reachable = false,
             |report| path(report).round_trip_micros = 0,
@@ -285,7 +299,7 @@ mod tests {
         for change in changes {
             let mut report = written.clone();
             change(&mut report);
-            assert!(is_due(&written, &report, second), "{report:?}");
+            assert!(is_due(&written, &report, second, 4), "{report:?}");
         }
         let measurements: [fn(&mut NodeReport); 4] = [
             |report| path(report).round_trip_micros += 1,
@@ -296,19 +310,44 @@ mod tests {
         for measured in measurements {
             let mut report = written.clone();
             measured(&mut report);
-            assert!(!is_due(&written, &report, second) && is_due(&written, &report, minute), "{report:?}");
+            assert!(
+                !is_due(&written, &report, second, 4) && is_due(&written, &report, minute, 4),
+                "{report:?}"
+            );
         }
     }
 
     #[test]
-    fn a_large_report_is_written_rarely() {
-        let written = report(1000);
+    fn a_thousand_nodes_write_less_than_a_kibibyte_of_measured_values_a_second() {
+        let mut written = report(999);
+        written.limit_paths();
+        let bytes = written.encode().len();
+        assert!(bytes < 4_096, "{bytes}");
         let mut measured = written.clone();
         path(&mut measured).round_trip_micros += 1;
-        assert!(!is_due(&written, &measured, Duration::from_mins(3)));
+        let at_the_limit = Duration::from_secs(u64::try_from(1_000 * bytes / 1_024).unwrap());
+        assert!(!is_due(&written, &measured, at_the_limit, 1_000));
+        assert!(is_due(&written, &measured, 2 * at_the_limit, 1_000));
         let mut changed = written.clone();
         path(&mut changed).reachable = false;
-        assert!(!is_due(&written, &changed, Duration::from_secs(1)));
-        assert!(is_due(&written, &changed, Duration::from_secs(5)));
+        assert!(is_due(&written, &changed, Duration::from_secs(1), 1_000));
+    }
+
+    #[test]
+    fn a_large_report_keeps_paths_with_problems_and_counts_the_others() {
+        let (paris, name) = (ClusterName::new("paris").unwrap(), |node| ObjectName::new(node).unwrap());
+        let mut report = report(200);
+        let paths = report.paths.get_mut(&paris).unwrap();
+        paths.values_mut().take(50).for_each(|path| path.round_trip_micros = 0);
+        paths.get_mut(&name("node-98")).unwrap().reachable = false;
+        paths.get_mut(&name("node-99")).unwrap().mtu = 1_200;
+        report.limit_paths();
+        assert!(
+            ["node-98", "node-99"].into_iter().all(|node| report.paths[&paris].contains_key(&name(node)))
+        );
+        assert_eq!(
+            report.omitted_paths[&paris],
+            PathCounts { replying: 149 - 32, silent: 51 - 32, longest_round_trip_micros: 200 }
+        );
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::Args;
-use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse, NodeStatus};
+use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths};
 use landbridge_output::{Listing, Tone, escaped};
 
 use crate::cells::{in_cluster, list, millis};
@@ -42,21 +42,27 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
 }
 
 fn cells(cluster: &GetStatusResponse, node: &NodeStatus) -> Vec<String> {
-    let reachable = node.paths.iter().filter(|path| path.reachable).count();
-    let slowest = node.paths.iter().map(|path| path.round_trip_micros).max().unwrap_or(0);
+    let omitted = |count: fn(&OmittedPaths) -> u32| -> usize {
+        node.omitted_paths.iter().map(|paths| count(paths) as usize).sum()
+    };
+    let replying = omitted(|paths| paths.replying);
+    let reachable = node.paths.iter().filter(|path| path.reachable).count() + replying;
+    let all = node.paths.len() + replying + omitted(|paths| paths.silent);
+    let longest = node.omitted_paths.iter().map(|paths| paths.longest_round_trip_micros);
+    let slowest = node.paths.iter().map(|path| path.round_trip_micros).chain(longest).max().unwrap_or(0);
     let mut drops: BTreeMap<&str, u64> = BTreeMap::new();
     for drop in &node.drops {
         *drops.entry(&drop.name).or_default() += drop.packets;
     }
     let drops = drops.into_iter().map(|(reason, packets)| format!("{packets} {}", escaped(reason)));
-    let reachable_nodes = format!("{reachable}/{}", node.paths.len());
+    let reachable_nodes = format!("{reachable}/{all}");
     vec![
         escaped(&cluster.cluster),
         escaped(&node.name),
         // As in `kubectl get nodes`.
         if node.reporting { Tone::Good.paint("Ready") } else { Tone::Bad.paint("NotReady") },
         node.endpoints.to_string(),
-        if reachable < node.paths.len() { Tone::Bad.paint(reachable_nodes) } else { reachable_nodes },
+        if reachable < all { Tone::Bad.paint(reachable_nodes) } else { reachable_nodes },
         millis(slowest),
         escaped(&node.address),
         escaped(&node.pod_cidr),

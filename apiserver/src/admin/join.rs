@@ -237,6 +237,7 @@ fn visible_to(guest: &ClusterName, status: GetStatusResponse) -> GetStatusRespon
         name: node.name,
         reporting: node.reporting,
         paths: node.paths.into_iter().filter(|path| path.cluster == guest).collect(),
+        omitted_paths: node.omitted_paths.into_iter().filter(|paths| paths.cluster == guest).collect(),
         synced_peers: node.synced_peers.into_iter().filter(|peer| peer == guest).collect(),
         ..NodeStatus::default()
     });

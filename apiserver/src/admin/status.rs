@@ -18,8 +18,8 @@ use std::time::Instant;
 
 use landbridge_apiserver_api::checks::Check;
 use landbridge_apiserver_api::v1::{
-    CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus, Path, PeerStatus,
-    ReplicaStatus, ServicePort, ServiceStatus,
+    CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths, Path,
+    PeerStatus, ReplicaStatus, ServicePort, ServiceStatus,
 };
 use landbridge_kvstore_schema::{
     AddressType, ClusterId, ClusterName, Kind, LocalService, NamespacedName, Node, NodeReport, ObjectName,
@@ -110,11 +110,11 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
     let no_report = NodeReport::default();
     let is_reporting = report.is_some();
     let report = report.unwrap_or(&no_report);
-    let (paths, drops, synced_peers) = if without_paths {
-        (vec![], vec![], vec![])
+    let (paths, omitted_paths, drops, synced_peers) = if without_paths {
+        (vec![], vec![], vec![], vec![])
     } else {
         let synced = report.synced.iter().map(ToString::to_string).collect();
-        (paths(report), drops(report), synced)
+        (paths(report), omitted_paths(report), drops(report), synced)
     };
     NodeStatus {
         name: node.name.to_string(),
@@ -124,6 +124,7 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         endpoints: report.endpoints,
         applied_revision: report.applied_revision,
         paths,
+        omitted_paths,
         drops,
         synced_peers,
     }
@@ -139,6 +140,16 @@ fn paths(report: &NodeReport) -> Vec<Path> {
         })
     });
     paths.collect()
+}
+
+fn omitted_paths(report: &NodeReport) -> Vec<OmittedPaths> {
+    let omitted = report.omitted_paths.iter().map(|(cluster, counts)| OmittedPaths {
+        cluster: cluster.to_string(),
+        replying: counts.replying,
+        silent: counts.silent,
+        longest_round_trip_micros: counts.longest_round_trip_micros,
+    });
+    omitted.collect()
 }
 
 fn drops(report: &NodeReport) -> Vec<DropCount> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_apiserver_api::v1::{GetStatusResponse, NodeStatus};
+use landbridge_apiserver_api::v1::{GetStatusResponse, NodeStatus, Path};
 
 /// One cluster, and how it sees the other one.
 #[derive(Clone, Copy)]
@@ -60,7 +60,7 @@ pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<Str
     let millis = |micros: Option<&u32>| f64::from(*micros.unwrap_or(&0)) / 1_000.0;
     Ok(Proof {
         records: records.join(", "),
-        paths: round_trips.len(),
+        paths: 2 * clusters.map(|status| reporting(status).count()).iter().product::<usize>(),
         round_trips: format!("round-trip time {:.2} to {:.2} ms", millis(shortest), millis(longest)),
         missing_nodes,
     })
@@ -108,31 +108,48 @@ impl View<'_> {
         ))
     }
 
-    /// Returns the round-trip times from a node to all nodes of the other cluster, in microseconds.
+    /// Checks that a node reaches all nodes of the other cluster. Returns the round-trip times that its report has,
+    /// in microseconds.
     fn round_trips(&self, node: &NodeStatus) -> Result<Vec<u32>, String> {
         let (name, other) = (&node.name, &self.other.cluster);
         if !node.synced_peers.contains(other) {
             return Err(format!("node {name} does not have all records of cluster {other} yet"));
         }
-        let measured: BTreeMap<&str, u32> = node
+        let listed: BTreeMap<&str, &Path> = node
             .paths
             .iter()
-            .filter(|path| path.cluster == *other && path.reachable && path.round_trip_micros > 0)
-            .map(|path| (path.node.as_str(), path.round_trip_micros))
+            .filter(|path| path.cluster == *other)
+            .map(|path| (path.node.as_str(), path))
             .collect();
-        let nodes = reporting(self.other).map(|node| node.name.as_str());
-        let (reached, unreachable): (Vec<_>, Vec<_>) = nodes.partition(|node| measured.contains_key(node));
-        if unreachable.is_empty() {
-            Ok(reached.iter().map(|node| measured[node]).collect())
+        let (mut round_trips, mut silent, mut unlisted) = (Vec::new(), Vec::new(), Vec::new());
+        for target in reporting(self.other).map(|node| node.name.as_str()) {
+            match listed.get(target) {
+                Some(path) if path.reachable && path.round_trip_micros > 0 => {
+                    round_trips.push(path.round_trip_micros);
+                }
+                Some(_) => silent.push(target),
+                None => unlisted.push(target),
+            }
+        }
+        match node.omitted_paths.iter().find(|omitted| omitted.cluster == *other) {
+            None => silent.append(&mut unlisted),
+            Some(omitted) if silent.is_empty() && unlisted.len() > omitted.replying as usize => {
+                let count = unlisted.len() - omitted.replying as usize;
+                return Err(format!("node {name} gets no response from {count} nodes of cluster {other}"));
+            }
+            Some(omitted) => round_trips.push(omitted.longest_round_trip_micros),
+        }
+        if silent.is_empty() {
+            Ok(round_trips)
         } else {
-            Err(format!("node {name} gets no response from {}", unreachable.join(", ")))
+            Err(format!("node {name} gets no response from {}", silent.join(", ")))
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use landbridge_apiserver_api::v1::{Path, PeerStatus};
+    use landbridge_apiserver_api::v1::{OmittedPaths, PeerStatus};
 
     use super::*;
 
@@ -183,6 +200,23 @@ mod tests {
         a.nodes[1].synced_peers.clear();
         let proof = verify([&a, &b]).unwrap();
         assert_eq!((proof.paths, proof.missing_nodes), (4, vec!["a2".to_owned()]));
+    }
+
+    #[test]
+    fn paths_that_a_large_report_leaves_out_are_counted() {
+        let omit = |a: &mut GetStatusResponse, replying, silent| {
+            a.nodes[0].paths.remove(1);
+            a.nodes[0].omitted_paths.push(OmittedPaths {
+                cluster: "b".to_owned(),
+                replying,
+                silent,
+                longest_round_trip_micros: 200,
+            });
+        };
+        let mut a = status("a", "b");
+        omit(&mut a, 1, 0);
+        assert_eq!(verify([&a, &status("b", "a")]).unwrap().paths, 8);
+        assert_eq!(missing(|a| omit(a, 0, 1)), "node a1 gets no response from 1 nodes of cluster b");
     }
 
     #[test]

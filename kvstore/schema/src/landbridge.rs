@@ -50,7 +50,7 @@ pub use config::{
     requested_peer_key_key, requested_peer_keys_prefix, service_address_key, service_address_prefix,
 };
 pub use health::{
-    DropCount, FailoverReport, MapUsage, NodeReport, PathReport, Validity, agent_certificate_key,
+    DropCount, FailoverReport, MapUsage, NodeReport, PathCounts, PathReport, Validity, agent_certificate_key,
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{

@@ -130,6 +130,15 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
                 ));
             }
         }
+        for (cluster, omitted) in report.omitted_paths.iter().filter(|(_, omitted)| omitted.silent > 0) {
+            problems.push(
+                &checks::PATHS,
+                format!(
+                    "node {node} gets no response from {} more nodes of cluster {cluster}",
+                    omitted.silent
+                ),
+            );
+        }
         let is_missing = |name: &ClusterName, peer: &PeerSnapshot| {
             peer.state.summary(snapshot.now).0 == "synced" && !report.synced.contains(name)
         };

@@ -22,6 +22,9 @@ pub struct NodeReport {
     pub synced: Vec<ClusterName>,
     /// Results of the node's health probes, by cluster and node. Probes take the same path as pod traffic.
     pub paths: BTreeMap<ClusterName, BTreeMap<ObjectName, PathReport>>,
+    /// The paths that [`NodeReport::limit_paths`] has left out, by cluster.
+    #[serde(skip_serializing_if = "is_default")]
+    pub omitted_paths: BTreeMap<ClusterName, PathCounts>,
     /// Number of pods on the node.
     pub endpoints: u32,
     pub drops: Vec<DropCount>,
@@ -97,6 +100,23 @@ pub struct PathReport {
     pub mtu: u32,
 }
 
+impl PathReport {
+    /// Whether the node is reachable and has replied. A new one counts as reachable before that.
+    pub const fn is_replying(&self) -> bool {
+        self.reachable && self.round_trip_micros > 0
+    }
+}
+
+/// Numbers of nodes, by [`PathReport::is_replying`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PathCounts {
+    pub replying: u32,
+    pub silent: u32,
+    /// The longest round trip to a node of the cluster, in microseconds.
+    pub longest_round_trip_micros: u32,
+}
+
 /// Packets that were dropped for one reason in one direction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -138,6 +158,36 @@ impl MapUsage {
 impl LandbridgeRecord for NodeReport {}
 
 impl NodeReport {
+    /// Limits the size of the report in a mesh of more than 64 nodes.
+    ///
+    /// Each cluster keeps some paths that reply and some that do not, at least one of each. Paths with a known
+    /// problem come first. All others are counted in `omitted_paths`.
+    pub fn limit_paths(&mut self) {
+        const MAX_PATHS: usize = 64;
+        if self.paths.values().map(BTreeMap::len).sum::<usize>() <= MAX_PATHS {
+            return;
+        }
+        let quota = (MAX_PATHS / 2 / self.paths.len()).max(1);
+        for (cluster, paths) in &mut self.paths {
+            let mut all: Vec<_> = std::mem::take(paths).into_iter().collect();
+            let longest_round_trip_micros =
+                all.iter().map(|(_, path)| path.round_trip_micros).max().unwrap_or(0);
+            all.sort_by_key(|(_, path)| path.reachable && path.mtu == 0);
+            let (replying, silent): (Vec<_>, Vec<_>) =
+                all.into_iter().partition(|(_, path)| path.is_replying());
+            let omitted = |paths: &[_]| u32::try_from(paths.len().saturating_sub(quota)).unwrap_or(u32::MAX);
+            let counts = PathCounts {
+                replying: omitted(&replying),
+                silent: omitted(&silent),
+                longest_round_trip_micros,
+            };
+            if counts.replying > 0 || counts.silent > 0 {
+                self.omitted_paths.insert(cluster.clone(), counts);
+            }
+            paths.extend(replying.into_iter().take(quota).chain(silent.into_iter().take(quota)));
+        }
+    }
+
     pub fn key(node: &ObjectName) -> LandbridgeKey {
         key(Area::Health, &[node.as_str(), "report"])
     }
