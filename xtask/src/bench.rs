@@ -70,7 +70,8 @@ fn has_policies(options: &[OsString]) -> bool {
     !options.iter().any(is_case) || options.iter().any(is_policies)
 }
 
-fn build(package: &str, source: &Path) -> anyhow::Result<()> {
+/// Builds a package in release mode.
+pub(crate) fn build(package: &str, source: &Path) -> anyhow::Result<()> {
     let mut build = cargo::cargo();
     build.current_dir(source).env("CARGO_TARGET_DIR", workspace::target_dir());
     build.args(["build", "--release", "--package", package]);

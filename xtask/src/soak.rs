@@ -1,20 +1,24 @@
-//! `cargo xtask soak`: repeats random scenarios for a long time, or runs Kubernetes' own network tests.
+//! `cargo xtask soak`: repeats random scenarios for a long time, or runs the tests of Kubernetes or etcd.
+
+mod etcd;
 
 use std::{
     ffi::OsString,
     process::{Command, ExitCode},
 };
 
+use clap::Parser as _;
+
 use crate::{cargo, process, setup, workspace};
 
-/// Repeat random scenarios for a given time, or run Kubernetes' own network tests
+/// Repeat random scenarios for a given time, or run the tests of Kubernetes or etcd
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Duration of the random scenarios
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), required_unless_present = "rest")]
     minutes: Option<u32>,
-    /// `kubernetes` with its options, or more options of the scenarios, such as --seed 7
+    /// `kubernetes` or `etcd` with its options, or more options of the scenarios, such as --seed 7
     #[arg(value_name = "ARGS", trailing_var_arg = true, allow_hyphen_values = true)]
     rest: Vec<OsString>,
 }
@@ -25,13 +29,19 @@ Examples:
   cargo xtask soak --minutes 60
 
   # Run Kubernetes' own tests of services on a real Kubernetes with Landbridge
-  cargo xtask soak kubernetes --focus '\\] Services '";
+  cargo xtask soak kubernetes --focus '\\] Services '
+
+  # Run etcd's own tests of leases against the store
+  cargo xtask soak etcd --focus Lease";
 
 /// The packages with the programs of `cargo xtask soak kubernetes`.
 const KUBERNETES_PACKAGES: [&str; 5] =
     ["clusterctl", "landbridge-agent", "landbridge-apiserver", "landbridge-kvstore", "landbridge-soak"];
 
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
+    if args.rest.first().is_some_and(|first| first == "etcd") {
+        return etcd::run(&etcd::Args::parse_from(args.rest));
+    }
     if args.rest.first().is_some_and(|first| first == "kubernetes") {
         setup::run(&setup::Args::with_kubernetes_tests())?;
         cargo::build_programs(&KUBERNETES_PACKAGES)?;

@@ -1,0 +1,171 @@
+//! `cargo xtask soak etcd`: etcd's own test suites, with `landbridge-kvstore` in the place of etcd.
+//!
+//! Each test is a process in its own network namespace, because all use the same ports.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    process::{Command, ExitCode},
+    sync::{Mutex, PoisonError},
+    thread,
+};
+
+use anyhow::{Context, ensure};
+
+use crate::{bench, cache::Cache, process, setup, workspace};
+
+const MODULE: &str = "go.etcd.io/etcd/tests/v3";
+const SUITES: [&str; 2] = ["common", "e2e"];
+const KNOWN_FAILURES: &str = include_str!("../../../tests/etcd/known-failures.txt");
+/// Tests that run at the same time. Most of them wait for elections.
+const WORKERS: usize = 2;
+
+/// Run etcd's own suites `common` and `e2e` against landbridge-kvstore
+///
+/// Needs root and Go. All tests take about 15 minutes on 2 cores.
+#[derive(clap::Parser)]
+#[command(bin_name = "cargo xtask soak etcd")]
+pub(super) struct Args {
+    /// Run only tests whose names match
+    #[arg(long, value_name = "REGEX", default_value = ".")]
+    focus: String,
+    /// Also run the tests in tests/etcd/known-failures.txt
+    #[arg(long)]
+    all: bool,
+    /// Test etcd instead of landbridge-kvstore, to compare
+    #[arg(long)]
+    reference: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Passed,
+    Failed,
+    Skipped,
+}
+
+pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    ensure!(rustix::process::geteuid().is_root(), "network namespaces need root: run this as root");
+    let folder = prepare(args.reference)?;
+    let mut tests = Vec::new();
+    for suite in SUITES {
+        let names =
+            process::run_quietly(Command::new(program(&folder, suite)).args(["-test.list", &args.focus]))?;
+        tests.extend(
+            names.lines().filter(|name| name.starts_with("Test")).map(|name| (suite, name.to_owned())),
+        );
+    }
+    let selected = tests.len();
+    tests.retain(|(_, name)| args.all || !is_known_failure(name));
+    println!("running {} tests, without {} known failures", tests.len(), selected - tests.len());
+
+    let queue = Mutex::new(tests.into_iter());
+    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let work =
+        || std::iter::from_fn(next).map(|(suite, name)| run_test(&folder, suite, &name)).collect::<Vec<_>>();
+    let outcomes = thread::scope(|scope| {
+        let workers = [(); WORKERS].map(|()| scope.spawn(work));
+        let outcomes = workers.into_iter().flat_map(|worker| worker.join().expect("workers do not panic"));
+        outcomes.collect::<anyhow::Result<Vec<_>>>()
+    })?;
+    let [passed, failed, skipped] = [Outcome::Passed, Outcome::Failed, Outcome::Skipped]
+        .map(|wanted| outcomes.iter().filter(|outcome| **outcome == wanted).count());
+    println!("{passed} passed, {failed} failed, {skipped} skipped");
+    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Returns a folder with the suites, the programs that they start, and their certificates.
+fn prepare(is_reference: bool) -> anyhow::Result<PathBuf> {
+    let cache = Cache::open()?;
+    let go = setup::build_on_demand(&setup::ETCD, &cache)?;
+    let go = || {
+        let mut command = Command::new(&go);
+        command.current_dir(setup::ETCD.path());
+        command
+    };
+    let (programs, folder) = (setup::ETCD.programs(&cache), workspace::target_dir().join("etcd-suites"));
+    workspace::remove(&folder)?;
+    fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    let suites = SUITES.map(|suite| format!("{MODULE}/{suite}"));
+    process::run_quietly(go().args(["test", "-c", "-vet=off", "-tags=e2e", "-o"]).arg(&folder).args(suites))?;
+    let source = process::run_quietly(go().args(["list", "-m", "-f", "{{.Dir}}", MODULE]))?;
+    let server = if is_reference {
+        programs.join("server")
+    } else {
+        bench::build("landbridge-kvstore", &workspace::root())?;
+        workspace::target_dir().join("release/landbridge-kvstore")
+    };
+    let (etcdctl, etcdutl) = (programs.join("etcdctl"), programs.join("etcdutl"));
+    let fixtures = Path::new(source.trim()).join("fixtures");
+    for (name, target) in
+        [("etcd", server), ("etcdctl", etcdctl), ("etcdutl", etcdutl), ("fixtures", fixtures)]
+    {
+        symlink(target, folder.join(name)).with_context(|| format!("cannot create a link for {name}"))?;
+    }
+    Ok(folder)
+}
+
+fn program(folder: &Path, suite: &str) -> PathBuf {
+    folder.join(format!("{suite}.test"))
+}
+
+fn run_test(folder: &Path, suite: &str, name: &str) -> anyhow::Result<Outcome> {
+    let own = folder.join(format!("{suite}-{name}"));
+    fs::create_dir(&own).with_context(|| format!("cannot create {}", own.display()))?;
+    let path = own.join("log");
+    let log = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
+    let mut command = Command::new("unshare");
+    // With its own process IDs, no member survives the test.
+    command.args([
+        "--net",
+        "--pid",
+        "--kill-child",
+        "--mount-proc",
+        "sh",
+        "-c",
+        "ip link set lo up && \"$@\"",
+        "-",
+    ]);
+    command.arg(program(folder, suite)).args(["-test.v", "-test.timeout=5m", &format!("-test.run=^{name}$")]);
+    command.arg("-bin-dir").arg(folder).current_dir(&own).stdout(log.try_clone()?).stderr(log);
+    command.status().context("cannot run unshare")?;
+    let outcome = outcome(&String::from_utf8_lossy(&fs::read(&path)?), name);
+    if outcome == Outcome::Failed {
+        println!("{name} failed: see {}", path.display());
+    } else {
+        workspace::remove(&own)?;
+    }
+    Ok(outcome)
+}
+
+/// Reads the result from the log. The exit code is also 1 if the test leaves a goroutine behind.
+fn outcome(log: &str, name: &str) -> Outcome {
+    let has = |result| log.lines().any(|line| line.starts_with(&format!("--- {result}: {name} ")));
+    if has("PASS") {
+        Outcome::Passed
+    } else if has("SKIP") {
+        Outcome::Skipped
+    } else {
+        Outcome::Failed
+    }
+}
+
+fn is_known_failure(name: &str) -> bool {
+    KNOWN_FAILURES.lines().any(|line| line.starts_with("Test") && name.starts_with(line))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_result_of_the_whole_test_counts() {
+        assert_eq!(outcome("--- PASS: TestPut (0.42s)\nPASS\n", "TestPut"), Outcome::Passed);
+        assert_eq!(outcome("--- SKIP: TestPut (0.00s)\n", "TestPut"), Outcome::Skipped);
+        assert_eq!(
+            outcome("    --- PASS: TestPut/TLS (0.42s)\npanic: timed out\n", "TestPut"),
+            Outcome::Failed
+        );
+    }
+}
