@@ -243,7 +243,9 @@ impl Reconciler {
 
     fn wake_at(&self) -> Instant {
         let next_pass = self.is_dirty.then_some(self.next_pass);
-        let next_shift = self.until_traffic_change().map(|left| Instant::now() + left.min(CLOCK_INTERVAL));
+        // A change that is due waits for the next pass.
+        let next_shift = self.until_traffic_change().filter(|_| !self.is_dirty);
+        let next_shift = next_shift.map(|left| Instant::now() + left.min(CLOCK_INTERVAL));
         let times = [self.progress.deadline(), next_pass, next_shift, self.next_fault_deadline()];
         let next = times.into_iter().flatten().min();
         next.unwrap_or_else(|| Instant::now() + AUDIT_INTERVAL)

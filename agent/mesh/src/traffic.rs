@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{ClientTraffic, ClusterName, Drains, NamespacedName, ObjectName, Ramp};
 
+/// Shares change at multiples of this time only. Each change computes all services, and a peer may publish thousands of ramps.
+const STEP_MILLIS: i64 = 250;
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Traffic {
     /// What each cluster takes out of service. A cluster without such parts has no entry.
@@ -88,6 +91,7 @@ impl Traffic {
     }
 
     fn find_next_change(&mut self) {
-        self.next_change = self.ramps().filter_map(|ramp| ramp.next_change(self.now)).min();
+        let next = self.ramps().filter_map(|ramp| ramp.next_change(self.now)).min();
+        self.next_change = next.map(|next| next.saturating_add(STEP_MILLIS - 1) / STEP_MILLIS * STEP_MILLIS);
     }
 }

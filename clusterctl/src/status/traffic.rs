@@ -10,11 +10,13 @@ use crate::services::shares;
 
 /// The whole share of a cluster, in the unit of the admin API.
 const ALL: u32 = 1000;
+/// Drains that the table shows for each cluster.
+const MAX_DRAINS: usize = 20;
 
 /// Returns the drains that a cluster has to report: its own, and those of clusters that are not in the status.
 pub(super) fn drain_rows(clusters: &[GetStatusResponse], cluster: &GetStatusResponse) -> Vec<[String; 4]> {
     let is_reported = |name: &str| clusters.iter().any(|cluster| cluster.cluster == name);
-    let drains = cluster
+    let mut drains = cluster
         .drains
         .iter()
         .filter(|drain| drain.only_here || drain.cluster == cluster.cluster || !is_reported(&drain.cluster));
@@ -26,7 +28,12 @@ pub(super) fn drain_rows(clusters: &[GetStatusResponse], cluster: &GetStatusResp
         };
         [Part::of(drain).to_string(), connections(drain), clients, undo_of(drain, &cluster.cluster)]
     };
-    drains.map(row).collect()
+    let mut rows: Vec<_> = drains.by_ref().take(MAX_DRAINS).map(row).collect();
+    if let more @ 1.. = drains.count() {
+        let command = format!("clusterctl status {} -o yaml", escaped(&cluster.cluster));
+        rows.push([format!("and {more} more"), String::new(), String::new(), command]);
+    }
+    rows
 }
 
 fn connections(drain: &DrainStatus) -> String {
@@ -103,5 +110,7 @@ mod tests {
         let expected = ["cluster b", "none", "all clusters", "clusterctl undrain b"].map(str::to_owned);
         assert_eq!(drain_rows(&both, &both[1]), std::slice::from_ref(&expected));
         assert_eq!(drain_rows(&both[..1], &both[0]), [expected]);
+        let many = GetStatusResponse { drains: vec![drain.clone(); 3000], ..status("a") };
+        assert_eq!(drain_rows(&[], &many)[MAX_DRAINS][0], "and 2980 more");
     }
 }

@@ -107,6 +107,19 @@ fn a_peer_can_only_drain_its_own_nodes_and_services() {
 }
 
 #[test]
+fn many_ramps_of_a_peer_cause_few_passes() {
+    let ramp = |number: i64| (object(&format!("n{number}")), Ramp { start: 0, end: number, ..GRADUAL });
+    let nodes = Drains { nodes: (1..=3000).map(ramp).collect(), ..Drains::default() };
+    let mut mesh = mesh_with(Affinity::None, [drains("b", &nodes)]);
+    let mut passes = 0;
+    while let Some(next) = mesh.next_traffic_change() {
+        mesh.set_time(next);
+        passes += 1;
+    }
+    assert_eq!(passes, 12, "four in each second");
+}
+
+#[test]
 fn a_cluster_can_keep_its_clients_away_from_a_peer() {
     let traffic = ClientTraffic { peers: [(cluster("b"), whole(OUT))].into(), ..ClientTraffic::default() };
     let record = (ClientTraffic::key().to_string(), traffic.encode());
