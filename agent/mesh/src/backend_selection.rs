@@ -46,6 +46,7 @@ pub(crate) struct Candidates<'a> {
 /// A cluster that has the service.
 pub(crate) struct Member<'a> {
     pub(crate) name: &'a ClusterName,
+    pub(crate) is_peer: bool,
     /// See [`level`](crate::failover::level).
     pub(crate) level: usize,
     /// Its weight, if the service has weights.
@@ -143,11 +144,21 @@ impl Candidates<'_> {
     }
 
     /// Returns the health of all clusters in a level.
+    ///
+    /// A peer can claim any number of unhealthy backends. So that it cannot move connections away from the other clusters of
+    /// its level, this number counts only up to that of the level's healthy backends.
     fn health(&self, level: usize, is_ipv4: bool) -> Health {
-        let mut health = Health::default();
         let members = self.clusters.values().filter(|cluster| cluster.level == level);
-        members.for_each(|cluster| health.add(cluster.health[family(is_ipv4)]));
-        health
+        let members = members.map(|cluster| (cluster.is_peer, cluster.health[family(is_ipv4)]));
+        let healthy: u64 = members.clone().map(|(_, health)| health.healthy).sum();
+        let mut sum = Health::default();
+        for (is_peer, mut health) in members {
+            if is_peer && health.healthy < healthy {
+                health.known = health.known.min(health.healthy + healthy);
+            }
+            sum.add(health);
+        }
+        sum
     }
 
     /// Returns the backends of a frontend.

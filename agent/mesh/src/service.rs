@@ -353,7 +353,8 @@ impl<'a> Services<'a> {
         let member = |name: &'s ClusterName, not_ready: [u64; 2]| {
             let weight = weight(name);
             let health = not_ready.map(|known| Health { known, ..Health::default() });
-            Member { name, level: level(service, weight, &self.local.cluster, name), weight, health }
+            let own = &self.local.cluster;
+            Member { name, is_peer: name != own, level: level(service, weight, own, name), weight, health }
         };
         let not_ready = [true, false].map(|is_ipv4| {
             let missing =

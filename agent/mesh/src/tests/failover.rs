@@ -110,6 +110,15 @@ fn other_clusters_tell_how_many_pods_are_not_ready() {
 }
 
 #[test]
+fn a_peer_cannot_move_connections_away_from_healthy_clusters() {
+    let mut service = service(failover(&["a", "b", "c"], 50), 4);
+    service.balance.weights = [(cluster("a"), 90), (cluster("b"), 10)].into();
+    let mut mesh = mesh_with(&service);
+    put(&mut mesh, &remote("b", &[1, 2], u32::MAX)).unwrap();
+    assert_eq!(split(&mut mesh), "1:100 2:0");
+}
+
+#[test]
 fn a_global_service_without_backends_is_reported() {
     let mut mesh = mesh_with(&service(failover(&["a"], 0), 0));
     for hosts in [&[][..], &[1], &[]] {
