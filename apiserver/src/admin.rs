@@ -15,6 +15,7 @@
 //! The API only writes records. Other parts of the apiserver watch these records and act on them.
 
 mod agent_calls;
+mod backends;
 mod connect;
 mod error;
 mod faults;

@@ -27,6 +27,7 @@ use landbridge_kvstore_schema::{
 };
 
 use self::traffic::TrafficRecords;
+use super::backends::{Backend, Backends};
 use crate::peers::state::PeerState;
 
 /// All inputs of a status response.
@@ -42,8 +43,7 @@ pub(super) struct StatusSnapshot {
     pub(super) reports: BTreeMap<ObjectName, NodeReport>,
     pub(super) peers: BTreeMap<ClusterName, PeerSnapshot>,
     pub(super) services: BTreeMap<NamespacedName, LocalService>,
-    /// Number of backends of global services in other clusters.
-    pub(super) remote_backends: BTreeMap<NamespacedName, BTreeMap<ClusterName, usize>>,
+    pub(super) backends: Backends,
     pub(super) traffic: TrafficRecords,
     /// Certificates of this apiserver.
     pub(super) certificates: Vec<(&'static str, Validity)>,
@@ -191,13 +191,16 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
 }
 
 fn service_status(snapshot: &StatusSnapshot, name: &NamespacedName, service: &LocalService) -> ServiceStatus {
-    let ready = service.all_backends().filter(|(_, backend)| backend.ready);
-    let ready = count_backends(ready.map(|(address, _)| address));
-    let mut backends = std::collections::HashMap::from([(snapshot.cluster.to_string(), count(ready))]);
-    if service.global {
-        let remote = snapshot.remote_backends.get(name).into_iter().flatten();
-        backends.extend(remote.map(|(cluster, backends)| (cluster.to_string(), count(*backends))));
-    }
+    let is_drained = |cluster: &ClusterName, backend: &Backend| {
+        let nodes = snapshot.traffic.drains.get(cluster).map(|drains| &drains.nodes);
+        let ramp = nodes.zip(backend.node.as_ref()).and_then(|(nodes, node)| nodes.get(node));
+        ramp.is_some_and(|ramp| ramp.at(snapshot.now_seconds * 1000) == 0)
+    };
+    let by_name = |(cluster, count): (ClusterName, u32)| (cluster.to_string(), count);
+    let backends = snapshot.backends.count(name, |_, _| true).into_iter().map(by_name).collect();
+    let drained = snapshot.backends.count(name, is_drained).into_iter().filter(|(_, count)| *count > 0);
+    let own = snapshot.backends.healthy(name).filter(|(cluster, _)| **cluster == snapshot.cluster);
+    let own = own.filter(|(cluster, backend)| !is_drained(cluster, backend)).map(|(_, backend)| backend);
     ServiceStatus {
         namespace: name.namespace.to_string(),
         name: name.name.to_string(),
@@ -216,15 +219,15 @@ fn service_status(snapshot: &StatusSnapshot, name: &NamespacedName, service: &Lo
             .collect(),
         external_addresses: service.external.addresses.iter().map(ToString::to_string).collect(),
         shared: service.global && service.shared,
-        only_node: only_node(service).map(ToString::to_string).unwrap_or_default(),
+        only_node: only_node(own).map(ToString::to_string).unwrap_or_default(),
+        on_drained_nodes: drained.map(by_name).collect(),
         own_backends: count(count_backends(service.all_backends().map(|(address, _)| address))),
     }
 }
 
-/// Returns the node that has all ready backends of this cluster.
-fn only_node(service: &LocalService) -> Option<&ObjectName> {
-    let ready = service.all_backends().filter(|(_, backend)| backend.ready);
-    let mut nodes = ready.map(|(_, backend)| backend.node.as_ref());
+/// Returns the node that has all of these backends.
+fn only_node<'a>(backends: impl Iterator<Item = &'a Backend>) -> Option<&'a ObjectName> {
+    let mut nodes = backends.map(|backend| backend.node.as_ref());
     let first = nodes.next()??;
     nodes.all(|node| node == Some(first)).then_some(first)
 }

@@ -21,7 +21,7 @@ use landbridge_kvstore_schema::{
 };
 use tracing::info;
 
-use self::last_backends::{Backends, Part, last_backends};
+use self::last_backends::{Part, ServiceState, last_backends};
 use super::AdminContext;
 use super::error::AdminError;
 use super::status::collect::{reports, services};
@@ -90,8 +90,8 @@ impl AdminContext {
     ) -> Result<SetWeightsResponse, AdminError> {
         let (now, duration) = (unix_millis(now), duration(request.over_millis)?);
         let name = parse_service(&request.service)?;
-        let backends = self.backends().await?;
-        let service = backends.services.get(&name).filter(|service| service.global);
+        let state = self.service_state().await?;
+        let service = state.services.get(&name).filter(|service| service.global);
         let Some(service) = service else {
             return if request.weights.is_empty() {
                 self.remove_weights(&name, request.dry_run).await
@@ -105,8 +105,8 @@ impl AdminContext {
         let mut weights = BTreeMap::new();
         for (cluster, weight) in &request.weights {
             let cluster = ClusterName::new(cluster)?;
-            if cluster != *self.config.cluster() && !backends.peers.contains(&cluster) {
-                return Err(AdminError::NoPeer { name: cluster });
+            if cluster != *self.config.cluster() {
+                self.parse_known_peer(cluster.as_str())?;
             }
             weights.insert(cluster, *weight);
         }
@@ -119,7 +119,7 @@ impl AdminContext {
         let usual = if service.balance.weights.values().any(|weight| *weight > 0) {
             thousandths(&service.balance.weights)
         } else {
-            thousandths(&backends.counts(&name))
+            thousandths(&state.backends.count(&name, |_, _| true))
         };
         let change = |traffic: &mut ClientTraffic| {
             let before = traffic.weights.remove(&name);
@@ -185,32 +185,24 @@ impl AdminContext {
     }
 
     async fn last_backends(&self, part: &Part) -> Result<Vec<NamespacedName>, AdminError> {
-        let backends = self.backends().await?;
+        let state = self.service_state().await?;
         if let Some(name) = &part.service
-            && !backends.services.get(name).is_some_and(|service| service.global)
+            && !state.services.get(name).is_some_and(|service| service.global)
         {
             return Err(AdminError::NoService { name: name.clone(), cluster: self.config.cluster().clone() });
         }
-        Ok(last_backends(&backends, part))
+        Ok(last_backends(&state, part))
     }
 
-    /// Reads all backends that the services of this cluster have.
-    async fn backends(&self) -> Result<Backends, AdminError> {
+    async fn service_state(&self) -> Result<ServiceState, AdminError> {
         let peers = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
         // Unreadable records are in the status.
         let mut problems = Vec::new();
-        let mut remote = BTreeMap::new();
-        for (name, peer) in &peers.records {
-            self.add_backends(name, peer, &mut remote).await?;
-        }
-        Ok(Backends {
-            cluster: self.config.cluster().clone(),
-            peers: peers.records.keys().cloned().collect(),
-            services: services(&self.store, &mut problems).await?,
-            remote,
-            reports: reports(&self.store, &mut problems).await?,
-            traffic: self.traffic().await?,
-        })
+        let services = services(&self.store, &mut problems).await?;
+        let reports = reports(&self.store, &mut problems).await?;
+        let traffic = self.traffic().await?;
+        let backends = self.backends(&peers.records, &services, &reports, &traffic).await?;
+        Ok(ServiceState { services, backends, traffic })
     }
 
     /// Parses the name of a connected cluster.

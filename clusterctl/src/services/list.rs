@@ -39,6 +39,8 @@ pub(super) struct MeshService {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Backends {
     healthy: u32,
+    /// Those of `healthy` that are on drained nodes.
+    on_drained_nodes: u32,
     /// Unknown if the cluster does not respond.
     total: Option<u32>,
     /// Share of the usual new connections that a drain leaves, in thousandths.
@@ -97,10 +99,11 @@ impl MeshService {
             self.exported_by.insert(cluster.to_owned());
         }
         for (name, healthy) in &service.backends {
+            let on_drained_nodes = service.on_drained_nodes.get(name).copied().unwrap_or_default();
             if name == cluster {
                 let total = Some(service.own_backends.max(*healthy));
                 let only_node = service.only_node.clone();
-                let backends = Backends { healthy: *healthy, total, share: ALL, only_node };
+                let backends = Backends { healthy: *healthy, on_drained_nodes, total, share: ALL, only_node };
                 self.backends.insert(name.clone(), backends);
                 continue;
             }
@@ -109,6 +112,7 @@ impl MeshService {
             // The cluster itself knows better, if it responds.
             self.backends.entry(name.clone()).or_insert(Backends {
                 healthy: *healthy,
+                on_drained_nodes,
                 share: ALL,
                 ..Backends::default()
             });
@@ -133,8 +137,10 @@ impl MeshService {
 
     /// Returns the clusters and nodes without which the service has no healthy backend. Drained backends do not count.
     fn dependencies(&self) -> Vec<String> {
-        let mut healthy =
-            self.backends.iter().filter(|(_, backends)| backends.healthy > 0 && backends.share > 0);
+        let mut healthy = self
+            .backends
+            .iter()
+            .filter(|(_, backends)| backends.healthy > backends.on_drained_nodes && backends.share > 0);
         let (Some((cluster, backends)), None) = (healthy.next(), healthy.next()) else { return Vec::new() };
         // The clients of a service that is not global are in the same cluster.
         let cluster_text = self.global.then(|| format!("cluster {cluster}"));
@@ -177,7 +183,8 @@ impl Backends {
             _ => counts,
         };
         match self.share {
-            ALL => counts,
+            ALL if self.on_drained_nodes == 0 => counts,
+            ALL => format!("{counts} ({} drained)", self.on_drained_nodes),
             0 => format!("{counts} drained"),
             share => format!("{counts} at {} %", share / 10),
         }
@@ -249,5 +256,10 @@ mod tests {
         assert_eq!(depends_on(ALL, 1, "a1"), "");
         assert_eq!(depends_on(0, 1, "a1"), "cluster a, node a/a1");
         assert_eq!(depends_on(ALL, 0, ""), "cluster a");
+
+        let mut a = cluster("a", &[("a", 2), ("b", 1)], vec![]);
+        a.services[0].on_drained_nodes.insert("b".to_owned(), 1);
+        let services = mesh_services(&Answers { clusters: vec![a], ..Answers::default() });
+        assert_eq!(services.values().next().unwrap().depends_on, ["cluster a"]);
     }
 }

@@ -8,8 +8,8 @@ use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{
-    Area, ClusterId, ClusterName, ClusterService, Keyspace, Kind, LandbridgeKey, LandbridgeRecord,
-    LocalService, NamespacedName, NodeReport, ObjectName, Origin, Peer, RecordName, count_backends,
+    Area, ClusterName, LandbridgeKey, LandbridgeRecord, LocalService, NamespacedName, NodeReport, ObjectName,
+    Peer,
 };
 
 use super::super::AdminContext;
@@ -33,10 +33,6 @@ impl AdminContext {
             unreadable.map(|(key, error)| format!("cannot read the record {key}: {error}")).collect();
         let reports = reports(&self.store, &mut unreadable).await?;
         let services = services(&self.store, &mut unreadable).await?;
-        let mut remote_backends = BTreeMap::new();
-        for (name, peer) in &peers.records {
-            self.add_backends(name, peer, &mut remote_backends).await?;
-        }
         let states = self.peer_states.borrow().clone();
         let peer_snapshot = |(name, record): (&ClusterName, &Peer)| {
             let state = states.get(name).map(|state| state.borrow().clone()).unwrap_or_default();
@@ -51,6 +47,7 @@ impl AdminContext {
             }
             read => read?,
         };
+        let backends = self.backends(&peers.records, &services, &reports, &traffic).await?;
         let certificates = self.pki.certificates().into_iter();
         let seconds = clock.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut other_problems = self.other_problems();
@@ -65,7 +62,7 @@ impl AdminContext {
             reports,
             peers: peers.records.iter().map(peer_snapshot).collect(),
             services,
-            remote_backends,
+            backends,
             traffic,
             certificates: certificates.map(|(name, certificate)| (name, certificate.validity())).collect(),
             other_problems,
@@ -89,31 +86,6 @@ impl AdminContext {
             problems.push((&checks::CA_REPLACEMENT, text));
         }
         problems
-    }
-
-    /// Adds the number of backends of each global service in a peer.
-    pub(in super::super) async fn add_backends(
-        &self,
-        name: &ClusterName,
-        peer: &Peer,
-        backends: &mut BTreeMap<NamespacedName, BTreeMap<ClusterName, usize>>,
-    ) -> Result<(), AdminError> {
-        let max = self.config.origin.cluster_id.max_clusters();
-        let Ok(cluster_id) = ClusterId::new(peer.id.into(), max) else { return Ok(()) };
-        let origin = Origin { keyspace: Keyspace::cache(name.clone()), cluster_id };
-        let prefix = origin.keyspace.watch_prefix(Kind::Services);
-        for record in self.store.list(prefix.as_str()).await?.key_values {
-            // Admission has checked these records. Agents skip unreadable ones, too.
-            let Ok(RecordName::Service(service)) = origin.keyspace.parse(record.key.as_bytes()) else {
-                continue;
-            };
-            let Ok(decoded) = ClusterService::decode(&origin, &service, &record.value) else { continue };
-            backends
-                .entry(service)
-                .or_default()
-                .insert(name.clone(), count_backends(decoded.backends.keys()));
-        }
-        Ok(())
     }
 }
 

@@ -1,9 +1,10 @@
 use std::time::Duration;
 
 use landbridge_apiserver_api::checks;
-use landbridge_kvstore_schema::{MapUsage, MaxClusters, PathReport};
+use landbridge_kvstore_schema::{Drains, MapUsage, MaxClusters, PathReport, Ramp};
 
 use super::*;
+use crate::admin::backends::UnreachableNodes;
 use crate::peers::admission::tests::node;
 use crate::peers::state::{Outage, Phase};
 
@@ -64,7 +65,7 @@ fn snapshot() -> StatusSnapshot {
         reports: [(name("n1"), report)].into(),
         peers: [(cluster("lyon"), PeerSnapshot { record, state, certificate: Some(valid_for(300)) })].into(),
         services: [].into(),
-        remote_backends: [].into(),
+        backends: Backends::default(),
         traffic: TrafficRecords::default(),
         certificates: ["ca", "server"].map(|name| (name, valid_for(300))).into(),
         other_problems: vec![],
@@ -167,16 +168,33 @@ fn each_problem_is_reported() {
     only(|snapshot| lyon(snapshot).certificate = Some(valid_for(13)), "expires in 13 days");
 }
 
+/// Gives `shop/cart` a backend on each of the nodes n7, n8 and n9 of lyon.
+fn add_backends(snapshot: &mut StatusSnapshot) {
+    let unreachable = UnreachableNodes::new(&snapshot.reports);
+    let nodes =
+        [7, 8, 9].map(|n| node(&format!("n{n}"), &format!("172.30.2.{n}"), &format!("10.2.{n}.0/24")));
+    let addresses = ["10.2.7.1", "172.30.2.8", "10.2.9.1"].map(|address| address.parse().unwrap());
+    let cart = (NamespacedName::new("shop", "cart").unwrap(), addresses.into());
+    snapshot.backends = Backends::own(&snapshot.cluster, &snapshot.services, &unreachable);
+    snapshot.backends.add_peer(&cluster("lyon"), vec![cart], &nodes, &unreachable);
+}
+
 #[test]
-fn global_services_show_the_backends_of_every_cluster() {
+fn global_services_show_the_healthy_backends_of_every_cluster() {
     let mut snapshot = snapshot();
     let service = NamespacedName::new("shop", "cart").unwrap();
-    snapshot.services = [(service.clone(), LocalService { global: true, ..LocalService::default() })].into();
-    snapshot.remote_backends = [(service.clone(), [(cluster("lyon"), 2)].into())].into();
+    snapshot.services = [(service, LocalService { global: true, ..LocalService::default() })].into();
+    add_backends(&mut snapshot);
     let backends = response(&snapshot, FULL).services[0].backends.clone();
-    assert_eq!(backends, [("paris".to_owned(), 0), ("lyon".to_owned(), 2)].into());
-    snapshot.services.get_mut(&service).unwrap().global = false;
-    assert_eq!(response(&snapshot, FULL).services[0].backends, [("paris".to_owned(), 0)].into());
+    assert_eq!(backends, [("paris".to_owned(), 0), ("lyon".to_owned(), 3)].into());
+
+    let paths = snapshot.reports.values_mut().flat_map(|report| report.paths.values_mut().flatten());
+    paths.for_each(|(_, path)| path.reachable = false);
+    let drains = Drains { nodes: [(name("n8"), Ramp::constant(0))].into(), ..Drains::default() };
+    snapshot.traffic.drains.insert(cluster("lyon"), drains);
+    add_backends(&mut snapshot);
+    let status = &response(&snapshot, FULL).services[0];
+    assert_eq!((status.backends["lyon"], status.on_drained_nodes["lyon"]), (2, 1));
 }
 
 #[test]
@@ -186,8 +204,7 @@ fn a_large_mesh_can_leave_out_most_of_the_response() {
         (NamespacedName::new("shop", name).unwrap(), LocalService { global: true, ..LocalService::default() })
     };
     snapshot.services = ["cart", "vault"].map(service).into();
-    let cart = NamespacedName::new("shop", "cart").unwrap();
-    snapshot.remote_backends = [(cart, [(cluster("lyon"), 2)].into())].into();
+    add_backends(&mut snapshot);
     let status = response(&snapshot, GetStatusRequest { without_paths: true, without_services: true });
     assert!(status.nodes[0].paths.is_empty() && status.nodes[0].endpoints == 3);
     assert_eq!(status.services.iter().map(|service| service.name.as_str()).collect::<Vec<_>>(), ["vault"]);

@@ -1,12 +1,11 @@
 //! Finds the services that a drain would leave without a healthy backend. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
-use landbridge_kvstore_schema::{
-    ClusterName, Drains, LocalService, NamespacedName, NodeReport, ObjectName, Ramp,
-};
+use landbridge_kvstore_schema::{ClusterName, Drains, LocalService, NamespacedName, ObjectName, Ramp};
 
+use crate::admin::backends::Backends;
 use crate::admin::status::traffic::TrafficRecords;
 
 /// What an operator drains: a cluster, one of its nodes, or one of its services.
@@ -17,15 +16,11 @@ pub(super) struct Part {
     pub(super) service: Option<NamespacedName>,
 }
 
-/// All backends that the services of a cluster have.
+/// The services of this cluster, with their backends and drains in all clusters.
 #[derive(Clone, Debug)]
-pub(super) struct Backends {
-    pub(super) cluster: ClusterName,
-    pub(super) peers: BTreeSet<ClusterName>,
+pub(super) struct ServiceState {
     pub(super) services: BTreeMap<NamespacedName, LocalService>,
-    /// Number of backends in other clusters.
-    pub(super) remote: BTreeMap<NamespacedName, BTreeMap<ClusterName, usize>>,
-    pub(super) reports: BTreeMap<ObjectName, NodeReport>,
+    pub(super) backends: Backends,
     pub(super) traffic: TrafficRecords,
 }
 
@@ -69,51 +64,20 @@ impl Part {
     }
 }
 
-impl Backends {
-    /// Number of ready backends of a service in each cluster.
-    pub(super) fn counts(&self, service: &NamespacedName) -> BTreeMap<ClusterName, u32> {
-        let mut counts: BTreeMap<ClusterName, u32> = BTreeMap::new();
-        for (cluster, _) in self.ready(service) {
-            *counts.entry(cluster.clone()).or_default() += 1;
-        }
-        counts
-    }
-
-    /// The cluster of each ready backend of a service, and its node if it is known.
-    fn ready(&self, name: &NamespacedName) -> impl Iterator<Item = (&ClusterName, Option<&ObjectName>)> {
-        let service = self.services.get(name);
-        let own = service.into_iter().flat_map(LocalService::all_backends);
-        let own = own.filter(|(_, backend)| backend.ready);
-        let own = own.map(|(_, backend)| (&self.cluster, backend.node.as_ref()));
-        let remote = service.filter(|service| service.global).and_then(|_| self.remote.get(name));
-        let remote = remote.into_iter().flatten();
-        own.chain(remote.flat_map(|(cluster, count)| std::iter::repeat_n((cluster, None), *count)))
-    }
-
-    /// Whether no node of this cluster reaches a node of a peer.
-    fn is_unreachable(&self, peer: &ClusterName) -> bool {
-        let mut paths =
-            self.reports.values().filter_map(|report| report.paths.get(peer)).flatten().peekable();
-        paths.peek().is_some() && paths.all(|(_, path)| !path.reachable)
-    }
-}
-
-/// Returns the services whose last healthy backends are in `part`.
+/// Returns the services whose last healthy backends are in `part`, also if it is drained already.
 ///
 /// The drain of a cluster does not concern services that are not global: their clients have no other backends anyway.
-pub(super) fn last_backends(backends: &Backends, part: &Part) -> Vec<NamespacedName> {
-    let is_healthy = |service: &NamespacedName, (cluster, node): &(&ClusterName, Option<&ObjectName>)| {
-        // Backends that leave service soon do not count.
-        backends.traffic.share(service, cluster, *node, i64::MAX) > 0 && !backends.is_unreachable(cluster)
-    };
+pub(super) fn last_backends(state: &ServiceState, part: &Part) -> Vec<NamespacedName> {
     let is_last = |service: &NamespacedName| {
-        let healthy = backends.ready(service).filter(|backend| is_healthy(service, backend));
+        let healthy =
+            state.backends.healthy(service).map(|(cluster, backend)| (cluster, backend.node.as_ref()));
         let (concerned, others): (Vec<_>, Vec<_>) =
             healthy.partition(|(cluster, node)| part.contains(cluster, *node));
-        !concerned.is_empty() && others.is_empty()
+        // Backends that leave service soon do not count.
+        let leaves = |(cluster, node)| state.traffic.share(service, cluster, node, i64::MAX) == 0;
+        !concerned.is_empty() && others.into_iter().all(leaves)
     };
-    let services = backends.services.iter();
-    let concerned = services.filter(|(name, service)| {
+    let concerned = state.services.iter().filter(|(name, service)| {
         (service.global || part.node.is_some()) && part.service.as_ref().is_none_or(|part| part == *name)
     });
     concerned.map(|(name, _)| name).filter(|name| is_last(name)).cloned().collect()

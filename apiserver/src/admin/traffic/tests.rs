@@ -2,6 +2,8 @@ use landbridge_kvstore_schema::{LocalBackend, LocalService, NodeReport, PathRepo
 
 use super::super::status::traffic::TrafficRecords;
 use super::*;
+use crate::admin::backends::{Backends, UnreachableNodes};
+use crate::peers::admission::tests::node as node_record;
 
 const MINUTE: i64 = 60_000;
 
@@ -35,21 +37,31 @@ fn on_nodes(is_global: bool, nodes: &[&str]) -> LocalService {
     }
 }
 
-/// Cluster a with three services, connected to b.
-fn backends() -> Backends {
-    Backends {
-        cluster: cluster("a"),
-        peers: [cluster("b")].into(),
-        services: [
-            (service("shop/cart"), on_nodes(true, &["a1", "a2"])),
-            (service("shop/vault"), on_nodes(true, &["a1"])),
-            (service("kube-system/dns"), on_nodes(false, &["a2"])),
-        ]
-        .into(),
-        remote: [(service("shop/cart"), [(cluster("b"), 2)].into())].into(),
-        reports: BTreeMap::new(),
-        traffic: TrafficRecords::default(),
-    }
+/// Cluster a with three services, connected to b, which has a backend of `shop/cart` on each of its two nodes.
+///
+/// `unreachable` has an element for each node of a: the nodes that it cannot reach.
+fn state(unreachable: &[&[&str]]) -> ServiceState {
+    let services = [
+        (service("shop/cart"), on_nodes(true, &["a1", "a2"])),
+        (service("shop/vault"), on_nodes(true, &["a1"])),
+        (service("kube-system/dns"), on_nodes(false, &["a2"])),
+    ]
+    .into();
+    let report = |(number, names): (u8, &&[&str])| {
+        let mut report = NodeReport::default();
+        for name in *names {
+            report.paths.entry(cluster(&name[..1])).or_default().insert(node(name), PathReport::default());
+        }
+        (node(&format!("a{number}")), report)
+    };
+    let reports = (1..).zip(unreachable).map(report).collect();
+    let unreachable = UnreachableNodes::new(&reports);
+    let mut backends = Backends::own(&cluster("a"), &services, &unreachable);
+    let nodes =
+        [node_record("b1", "172.30.2.1", "10.2.1.0/24"), node_record("b2", "172.30.2.2", "10.2.2.0/24")];
+    let cart = ["10.2.1.9", "10.2.2.9"].map(|address| address.parse().unwrap());
+    backends.add_peer(&cluster("b"), vec![(service("shop/cart"), cart.into())], &nodes, &unreachable);
+    ServiceState { services, backends, traffic: TrafficRecords::default() }
 }
 
 fn part(cluster_name: &str, node_name: Option<&str>) -> Part {
@@ -57,13 +69,13 @@ fn part(cluster_name: &str, node_name: Option<&str>) -> Part {
 }
 
 /// The services that a drain would leave without a healthy backend, as text.
-fn last(backends: &Backends, part: &Part) -> String {
+fn last(backends: &ServiceState, part: &Part) -> String {
     last_backends(backends, part).iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
 fn the_last_healthy_backends_are_found() {
-    let mut backends = backends();
+    let mut backends = state(&[]);
     let whole = part("a", None);
     assert_eq!(last(&backends, &whole), "shop/vault");
     assert_eq!(last(&backends, &part("a", Some("a1"))), "shop/vault");
@@ -81,16 +93,23 @@ fn the_last_healthy_backends_are_found() {
     let drains = Drains { cluster: Some(leaves), ..Drains::default() };
     backends.traffic.drains.insert(cluster("b"), drains);
     assert_eq!(last(&backends, &cart), "shop/cart");
-    backends.traffic = TrafficRecords::default();
+    backends.traffic.drains.insert(cluster("a"), Drains { cluster: Some(leaves), ..Drains::default() });
+    assert_eq!(last(&backends, &cart), "shop/cart", "a drain does not make them less needed");
+}
 
-    // No node reaches it.
-    let path = |reachable| PathReport { reachable, round_trip_micros: 0, mtu: 0 };
-    let paths = |first, second| [(node("b1"), path(first)), (node("b2"), path(second))].into();
-    let report = |paths| NodeReport { paths: [(cluster("b"), paths)].into(), ..NodeReport::default() };
-    backends.reports.insert(node("a1"), report(paths(false, true)));
-    assert_eq!(last(&backends, &cart), "");
-    backends.reports.insert(node("a1"), report(paths(false, false)));
-    assert_eq!(last(&backends, &cart), "shop/cart");
+#[test]
+fn backends_on_drained_or_unreachable_nodes_do_not_count() {
+    let cart = Part { service: Some(service("shop/cart")), ..part("a", None) };
+    let is_last = |unreachable: &[&[&str]], drained: &[&str]| {
+        let mut state = state(unreachable);
+        let nodes = drained.iter().map(|name| (node(name), Ramp::constant(0))).collect();
+        state.traffic.drains.insert(cluster("b"), Drains { nodes, ..Drains::default() });
+        !last(&state, &cart).is_empty()
+    };
+    assert!(!is_last(&[], &["b1"]) && is_last(&[], &["b1", "b2"]));
+    assert!(!is_last(&[&["b1"]], &[]) && is_last(&[&["b1", "b2"]], &[]) && is_last(&[&["b1"]], &["b2"]));
+    assert!(!is_last(&[&["b1", "b2"], &[]], &[]), "only one of two nodes has lost them");
+    assert_eq!(last(&state(&[&["a1", "a2"]]), &part("b", None)), "shop/cart");
 }
 
 #[test]
@@ -113,7 +132,7 @@ fn weights_start_with_the_present_distribution() {
     let weights = |pairs: &[(&str, u32)]| -> BTreeMap<ClusterName, u32> {
         pairs.iter().map(|(name, weight)| (cluster(name), *weight)).collect()
     };
-    let usual = thousandths(&backends().counts(&service("shop/cart")));
+    let usual = thousandths(&state(&[]).backends.count(&service("shop/cart"), |_, _| true));
     assert_eq!(usual, weights(&[("a", 500), ("b", 500)]));
     let first = shift_weights(None, &usual, &thousandths(&weights(&[("a", 9), ("b", 1)])), 0, 2 * MINUTE);
     let at = |ramps: &BTreeMap<ClusterName, Ramp>, now| -> Vec<u32> {
