@@ -15,7 +15,7 @@
 //!   1 / min-healthy: its default 1.4 is a minimum of 71 %. We use the minimum, because users know it from their capacity planning.
 //! - Without a minimum, a level has full capacity as long as one of its backends is healthy.
 
-use landbridge_kvstore_schema::{Affinity, ClusterName, Failover, LocalService, Ramp};
+use landbridge_kvstore_schema::{ClusterName, LocalService, Ramp};
 
 /// Returns the level of a cluster for the clients of cluster `own`; 0 is the best.
 ///
@@ -26,16 +26,7 @@ pub(crate) fn level(
     own: &ClusterName,
     cluster: &ClusterName,
 ) -> usize {
-    let is_own = own == cluster;
-    let order = &service.balance.failover.order;
-    let place = |name: &ClusterName| name == cluster || (is_own && name.as_str() == Failover::LOCAL);
-    let preference = match service.affinity {
-        _ if !service.global => 0,
-        _ if !order.is_empty() => order.iter().position(place).unwrap_or(order.len()),
-        Affinity::None => 0,
-        Affinity::Local => usize::from(!is_own),
-        Affinity::Remote => usize::from(is_own),
-    };
+    let preference = service.preference(own, cluster);
     match weight {
         None => preference,
         Some(0) => preference + 1,

@@ -16,8 +16,8 @@ use std::time::SystemTime;
 
 use landbridge_apiserver_api::v1::{DrainRequest, DrainResponse, SetWeightsRequest, SetWeightsResponse};
 use landbridge_kvstore_schema::{
-    ClientTraffic, ClusterName, Drains, LandbridgeKey, LandbridgeRecord, LoadBalancing, NamespacedName,
-    ObjectName, Ramp,
+    ClientTraffic, ClusterName, Drains, LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalService,
+    NamespacedName, ObjectName, Ramp,
 };
 use tracing::info;
 
@@ -116,11 +116,7 @@ impl AdminContext {
             return Err(AdminError::Weights { max: LoadBalancing::MAX_WEIGHT });
         }
         let targets = thousandths(&weights);
-        let usual = if service.balance.weights.values().any(|weight| *weight > 0) {
-            thousandths(&service.balance.weights)
-        } else {
-            thousandths(&state.backends.count(&name, |_, _| true))
-        };
+        let usual = usual_shares(service, self.config.cluster(), state.backends.count(&name, |_, _| true));
         let change = |traffic: &mut ClientTraffic| {
             let before = traffic.weights.remove(&name);
             let ramps = shift_weights(before.as_ref(), &usual, &targets, now, duration);
@@ -255,6 +251,21 @@ fn thousandths(weights: &BTreeMap<ClusterName, u32>) -> BTreeMap<ClusterName, u3
         u32::try_from(share).unwrap_or(Ramp::ALL).max(weight.min(1))
     };
     weights.iter().map(|(cluster, weight)| (cluster.clone(), share(*weight))).collect()
+}
+
+/// Returns the shares of clusters without the weights of an operator. `healthy` has their numbers of backends.
+fn usual_shares(
+    service: &LocalService,
+    own: &ClusterName,
+    mut healthy: BTreeMap<ClusterName, u32>,
+) -> BTreeMap<ClusterName, u32> {
+    if service.balance.weights.values().any(|weight| *weight > 0) {
+        return thousandths(&service.balance.weights);
+    }
+    healthy.retain(|_, count| *count > 0);
+    let best = healthy.keys().map(|cluster| service.preference(own, cluster)).min();
+    healthy.retain(|cluster, _| Some(service.preference(own, cluster)) == best);
+    thousandths(&healthy)
 }
 
 /// Returns ramps from the present weights to `targets`. Without a present weight, a cluster starts with its `usual` one.

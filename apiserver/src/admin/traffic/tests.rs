@@ -132,7 +132,14 @@ fn weights_start_with_the_present_distribution() {
     let weights = |pairs: &[(&str, u32)]| -> BTreeMap<ClusterName, u32> {
         pairs.iter().map(|(name, weight)| (cluster(name), *weight)).collect()
     };
-    let usual = thousandths(&state(&[]).backends.count(&service("shop/cart"), |_, _| true));
+    let usual_with = |order: &[&str], of_a: u32| {
+        let mut service = on_nodes(true, &[]);
+        service.balance.failover.order = order.iter().copied().map(cluster).collect();
+        usual_shares(&service, &cluster("a"), weights(&[("a", of_a), ("b", 2)]))
+    };
+    assert_eq!(usual_with(&["local"], 2), weights(&[("a", 1000)]));
+    assert_eq!(usual_with(&["local"], 0), weights(&[("b", 1000)]));
+    let usual = usual_with(&[], 2);
     assert_eq!(usual, weights(&[("a", 500), ("b", 500)]));
     let first = shift_weights(None, &usual, &thousandths(&weights(&[("a", 9), ("b", 1)])), 0, 2 * MINUTE);
     let at = |ramps: &BTreeMap<ClusterName, Ramp>, now| -> Vec<u32> {

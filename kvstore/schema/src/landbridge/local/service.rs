@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::external_access::{ExternalAccess, TrafficPolicy};
 use super::load_balancing::LoadBalancing;
 use crate::landbridge::{LandbridgeRecord, folder, is_default, namespaced_key};
-use crate::{Area, KeyPrefix, LandbridgeKey, NamespacedName, ObjectName, Protocol};
+use crate::{Area, ClusterName, Failover, KeyPrefix, LandbridgeKey, NamespacedName, ObjectName, Protocol};
 
 const FOLDER: &str = "services";
 
@@ -126,6 +126,20 @@ impl LocalService {
 
     pub fn prefix() -> KeyPrefix {
         folder(Area::Local, FOLDER)
+    }
+
+    /// Returns the rank of a cluster for the clients of cluster `own`, by the order or the affinity. 0 is the best.
+    pub fn preference(&self, own: &ClusterName, cluster: &ClusterName) -> usize {
+        let is_own = own == cluster;
+        let order = &self.balance.failover.order;
+        let place = |name: &ClusterName| name == cluster || (is_own && name.as_str() == Failover::LOCAL);
+        match self.affinity {
+            _ if !self.global => 0,
+            _ if !order.is_empty() => order.iter().position(place).unwrap_or(order.len()),
+            Affinity::None => 0,
+            Affinity::Local => usize::from(!is_own),
+            Affinity::Remote => usize::from(is_own),
+        }
     }
 
     /// Returns all backends in this cluster, with their addresses.
