@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, bail};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{AttachParams, AttachedProcess, ListParams};
@@ -34,7 +34,7 @@ use crate::contexts::{Access, ClusterContext};
 use crate::kubernetes::{api_error, client};
 
 /// Longest time for one call. No call makes the cluster wait longer for another cluster.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Through the Kubernetes API, a container runtime has to start a process.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes in each direction between this process and the one in the pod.
@@ -57,6 +57,9 @@ impl fmt::Display for Cluster {
 
 impl Cluster {
     pub(crate) async fn open(context: ClusterContext) -> anyhow::Result<Self> {
+        if let Access::Invalid(reason) = &context.access {
+            bail!("{reason}");
+        }
         let connected = match Target::find(&context.access).await {
             Ok(target) => target.channel().await,
             Err(error) => Err(error),
@@ -92,6 +95,20 @@ impl Cluster {
     }
 }
 
+/// Waits for the answer of a cluster, for `timeout` at most.
+pub(crate) async fn in_time<T>(
+    cluster: &str,
+    timeout: Duration,
+    answer: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    tokio::time::timeout(timeout, answer).await.unwrap_or_else(|_| {
+        bail!(
+            "cluster {cluster} did not respond within {}; check its apiserver",
+            humantime::format_duration(timeout)
+        )
+    })
+}
+
 /// Returns the metadata for calls of several flow relays: each reports its own nodes only, unless there is a single one.
 pub(crate) fn relay_metadata(relays: usize) -> MetadataMap {
     let mut metadata = MetadataMap::new();
@@ -124,6 +141,7 @@ impl Target {
     pub(crate) async fn find(access: &Access) -> anyhow::Result<Self> {
         match access {
             Access::Socket(path) => Ok(Self::Socket(path.clone())),
+            Access::Invalid(reason) => bail!("{reason}"),
             Access::Kubernetes { kubeconfig, context } => {
                 find_pod(client(kubeconfig.as_ref().clone(), context).await?).await
             }

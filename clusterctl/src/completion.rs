@@ -46,7 +46,9 @@ fn known_services(all: bool) -> anyhow::Result<Vec<CompletionCandidate>> {
     let mut names: Vec<String> = runtime()?.block_on(async {
         let mut found = Vec::new();
         let ask = async {
-            for member in mesh::Mesh::open(&Contexts::from_environment(), &[]).await.members {
+            for member in
+                mesh::Mesh::open(&Contexts::from_environment(), &[], SERVICES_TIMEOUT / 2).await.members
+            {
                 let mut api = member.cluster.api;
                 let status = api
                     .get_status(GetStatusRequest { without_paths: true, without_services: false })

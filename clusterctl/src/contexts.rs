@@ -76,6 +76,8 @@ pub(crate) enum Access {
     Socket(PathBuf),
     /// Through the Kubernetes API.
     Kubernetes { kubeconfig: Box<Kubeconfig>, context: String },
+    /// The configuration is wrong, for this reason. Commands treat the cluster like one that does not respond.
+    Invalid(String),
 }
 
 impl fmt::Display for Access {
@@ -83,6 +85,7 @@ impl fmt::Display for Access {
         match self {
             Self::Socket(path) => write!(f, "unix://{}", path.display()),
             Self::Kubernetes { context, .. } => write!(f, "the Kubernetes API of context {context}"),
+            Self::Invalid(reason) => f.write_str(reason),
         }
     }
 }
@@ -112,14 +115,14 @@ impl Contexts {
         let (path, config) = self.load()?;
         let entries = config.map(|config| config.clusters);
         if let Some(entry) = entries.iter().flatten().find(|entry| entry.name == name) {
-            return self.resolve(&path, entry);
+            return Ok(self.resolve(&path, entry));
         }
         // Before the kubeconfig: a command for the demo must not drain a real cluster.
         let demo = self.demo();
         if let Ok(Some((path, demo))) = &demo
             && let Some(entry) = demo.clusters.iter().find(|entry| entry.name == name)
         {
-            return self.resolve(path, entry);
+            return Ok(self.resolve(path, entry));
         }
         let contexts = match self.kubernetes(name) {
             Ok(Ok(found)) => return Ok(found),
@@ -148,7 +151,7 @@ impl Contexts {
         let (path, config) = self.load()?;
         let Some(config) = config else {
             if let Ok(Some((path, demo))) = self.demo() {
-                return demo.clusters.iter().map(|entry| self.resolve(&path, entry)).collect();
+                return Ok(demo.clusters.iter().map(|entry| self.resolve(&path, entry)).collect());
             }
             if Path::new(LOCAL_SOCKET).exists() {
                 return Ok(vec![local()]);
@@ -165,10 +168,15 @@ impl Contexts {
         if config.clusters.is_empty() {
             bail!("{} has no clusters: add one, or name the address of an admin API", path.display());
         }
-        config.clusters.iter().map(|entry| self.resolve(&path, entry)).collect()
+        Ok(config.clusters.iter().map(|entry| self.resolve(&path, entry)).collect())
     }
 
-    fn resolve(&self, path: &Path, entry: &Entry) -> anyhow::Result<ClusterContext> {
+    fn resolve(&self, path: &Path, entry: &Entry) -> ClusterContext {
+        let access = self.access(path, entry).unwrap_or_else(|error| Access::Invalid(format!("{error:#}")));
+        ClusterContext { name: entry.name.clone(), access }
+    }
+
+    fn access(&self, path: &Path, entry: &Entry) -> anyhow::Result<Access> {
         let (path, name) = (path.display(), &entry.name);
         match (&entry.admin, &entry.context) {
             (Some(admin), None) => {
@@ -177,15 +185,17 @@ impl Contexts {
                         "cluster {name} has the admin address {admin:?}: change it in {path} to unix:///path"
                     )
                 })?;
-                Ok(ClusterContext { name: name.clone(), access: Access::Socket(socket.into()) })
+                Ok(Access::Socket(socket.into()))
             }
-            (None, Some(context)) => match self.kubernetes(context)? {
-                Ok(found) => Ok(ClusterContext { name: name.clone(), ..found }),
-                Err(known) => bail!(
-                    "cluster {name} has the context {context:?} in {path}, but the kubeconfig has: {}",
-                    list(known.iter())
-                ),
-            },
+            (None, Some(context)) => {
+                match self.kubernetes(context).with_context(|| format!("cluster {name}"))? {
+                    Ok(found) => Ok(found.access),
+                    Err(known) => bail!(
+                        "cluster {name} has the context {context:?} in {path}, but the kubeconfig has: {}",
+                        list(known.iter())
+                    ),
+                }
+            }
             _ => bail!("cluster {name} in {path} needs either `admin` or `context`"),
         }
     }
@@ -322,6 +332,9 @@ mod tests {
             contexts("clusters: [{name: a, admin: x}, {name: b}, {name: c, context: d}]");
         let error = |name: &str| contexts.find(name).unwrap_err().to_string();
         assert!(error("berlin").contains("has a, b, c, and the kubeconfig has the contexts paris, rome"));
+        // A wrong entry does not keep commands from the other clusters.
+        let all = contexts.find_all(&[]).unwrap();
+        let error = |name: &str| all.iter().find(|found| found.name == name).unwrap().access.to_string();
         assert!(error("a").contains("unix:///path"));
         assert!(error("b").contains("needs either `admin` or `context`"));
         assert!(error("c").contains("but the kubeconfig has: paris, rome"));

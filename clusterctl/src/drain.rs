@@ -93,6 +93,9 @@ struct Target {
     /// Change only the clients in these clusters. This works also if CLUSTER is down [default: all clusters]
     #[arg(long, value_name = "CLUSTERS", value_delimiter = ',')]
     from: Vec<String>,
+    /// Longest wait for a cluster
+    #[arg(long, default_value = "3s", value_name = "DURATION")]
+    timeout: humantime::Duration,
     #[command(flatten)]
     contexts: Contexts,
 }
@@ -115,7 +118,7 @@ impl Drain {
                 };
                 return self.drain(&part, &mut owner, request).await;
             }
-            let mesh = Mesh::open(&self.target.contexts, &self.target.clusters()).await;
+            let mesh = Mesh::open(&self.target.contexts, &self.target.clusters(), *self.target.timeout).await;
             let peer = mesh.own_name(&part.cluster);
             let mut outcome = ExitCode::SUCCESS;
             for name in &self.target.from {
@@ -179,7 +182,7 @@ impl Undrain {
         let part = self.target.part()?;
         let request = DrainRequest { undrain: true, over_millis: millis(self.over), ..part.request() };
         runtime()?.block_on(async {
-            let mesh = Mesh::open(&self.target.contexts, &self.target.clusters()).await;
+            let mesh = Mesh::open(&self.target.contexts, &self.target.clusters(), *self.target.timeout).await;
             let owner = mesh.own_name(&part.cluster);
             let is_wanted = |member: &Member| {
                 let mut from = self.target.from.iter();
@@ -256,7 +259,7 @@ impl Target {
 
     /// What to do if the cluster to be drained does not respond.
     async fn advice(&self, part: &Part) -> String {
-        let mesh = Mesh::open(&self.contexts, &[]).await;
+        let mesh = Mesh::open(&self.contexts, &[], *self.timeout).await;
         let others: Vec<_> = mesh.members.iter().map(|member| member.cluster.context.name.as_str()).collect();
         let service =
             self.service.as_ref().map(|service| format!(" --service {service}")).unwrap_or_default();

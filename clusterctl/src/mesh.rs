@@ -1,16 +1,18 @@
 //! The clusters that a command for the whole mesh calls.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use anyhow::anyhow;
 use landbridge_apiserver_api::v1::DescribeClusterRequest;
 use landbridge_output::escaped;
 use tokio::task::JoinSet;
 
-use crate::admin::Cluster;
+use crate::admin::{Cluster, in_time};
 use crate::contexts::{ClusterContext, Contexts};
 
 /// All clusters that `clusterctl` knows.
+#[derive(Default)]
 pub(crate) struct Mesh {
     /// Those that respond. Each is there once, also if it has several names in the configuration.
     pub(crate) members: Vec<Member>,
@@ -32,6 +34,11 @@ pub(crate) struct Member {
 }
 
 impl Member {
+    pub(crate) async fn open_within(context: ClusterContext, timeout: Duration) -> anyhow::Result<Self> {
+        let name = context.name.clone();
+        in_time(&name, timeout, Self::open(context)).await
+    }
+
     pub(crate) async fn open(context: ClusterContext) -> anyhow::Result<Self> {
         let mut cluster = Cluster::open(context).await?;
         let description = cluster.api.describe_cluster(DescribeClusterRequest {}).await;
@@ -42,12 +49,25 @@ impl Member {
 
 impl Mesh {
     /// Calls all clusters of the configuration, and those of `names` that are contexts, at the same time.
-    pub(crate) async fn open(contexts: &Contexts, names: &[String]) -> Self {
-        let named = names.iter().filter_map(|name| contexts.find(name).ok());
-        let mut all: Vec<_> = named.chain(contexts.find_all(&[]).unwrap_or_default()).collect();
+    ///
+    /// A cluster that needs longer than `timeout` is unreachable.
+    pub(crate) async fn open(contexts: &Contexts, names: &[String], timeout: Duration) -> Self {
+        let mut all: Vec<_> = names.iter().filter_map(|name| contexts.find(name).ok()).collect();
+        match contexts.find_all(&[]) {
+            Ok(configured) => all.extend(configured),
+            Err(error) if all.is_empty() => return Self { unreachable: vec![error], ..Self::default() },
+            // The names are enough without a configuration.
+            Err(_) => {}
+        }
+        Self::of(all, timeout).await
+    }
+
+    /// Calls only these clusters.
+    pub(crate) async fn of(mut all: Vec<ClusterContext>, timeout: Duration) -> Self {
         all.sort_by(|a, b| a.name.cmp(&b.name));
         all.dedup_by(|a, b| a.name == b.name);
-        let mut opening: JoinSet<_> = all.into_iter().map(Member::open).collect();
+        let open = |context| Member::open_within(context, timeout);
+        let mut opening: JoinSet<_> = all.into_iter().map(open).collect();
         let (mut members, mut unreachable) = (Vec::<Member>::new(), Vec::new());
         let mut own_names = BTreeMap::new();
         while let Some(Ok(opened)) = opening.join_next().await {

@@ -5,7 +5,6 @@ pub(crate) mod calls;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use clap::Args;
 use futures_util::future::join_all;
 use landbridge_agent_api::TrafficTotals;
@@ -14,9 +13,9 @@ use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse};
 use landbridge_output::{Format, Listing, Mark, clear_screen, eprintln, escaped_lines, print_line};
 use serde::Serialize;
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use crate::admin::Cluster;
+use crate::admin::{Cluster, in_time};
 use crate::completion::clusters;
 use crate::contexts::{ClusterContext, Contexts};
 use crate::traffic::{missing, recent};
@@ -205,9 +204,7 @@ impl Asking {
         name: &str,
         answer: impl Future<Output = anyhow::Result<T>>,
     ) -> Result<T, Unreachable> {
-        let answer = timeout(*self.timeout, answer).await.unwrap_or_else(|_| {
-            Err(anyhow!("cluster {name} did not respond within {}; check its apiserver", self.timeout))
-        });
+        let answer = in_time(name, *self.timeout, answer).await;
         answer.map_err(|error| Unreachable {
             name: name.to_owned(),
             reason: escaped_lines(&format!("{error:#}")),

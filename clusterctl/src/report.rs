@@ -13,6 +13,7 @@ mod redaction;
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
@@ -26,6 +27,7 @@ use landbridge_apiserver_api::v1::GetStatusRequest;
 use landbridge_output::{Mark, print_line, strip_colors};
 
 use self::redaction::Redaction;
+use crate::admin::in_time;
 use crate::certs::seconds_since_1970;
 use crate::check::report_text;
 use crate::contexts::{Access, ClusterContext};
@@ -70,8 +72,9 @@ impl Report {
         let path = self.output.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
         let contexts = self.asking.contexts()?;
         let (answers, logs) = runtime()?.block_on(async {
-            let answers = self.asking.ask(GetStatusRequest::default()).await?;
-            anyhow::Ok((answers, join_all(contexts.iter().map(logs_of)).await.concat()))
+            let logs = contexts.iter().map(|context| logs_of(context, self.asking.timeout()));
+            let (answers, logs) = tokio::join!(self.asking.ask(GetStatusRequest::default()), join_all(logs));
+            anyhow::Ok((answers?, logs.concat()))
         })?;
 
         let mut files = vec![
@@ -124,19 +127,24 @@ impl Report {
 }
 
 /// Returns the logs of a cluster on Kubernetes. An error becomes a file.
-async fn logs_of(context: &ClusterContext) -> Vec<(String, String)> {
+///
+/// `timeout` applies to the list of pods. Logs get more time, each on its own: the node of one may be down.
+async fn logs_of(context: &ClusterContext, timeout: Duration) -> Vec<(String, String)> {
     let Access::Kubernetes { kubeconfig, context: name } = &context.access else { return Vec::new() };
     let folder = format!("clusters/{}/logs", context.name);
     let read = async {
-        let client = client(kubeconfig.as_ref().clone(), name).await?;
+        let client = in_time(&context.name, timeout, client(kubeconfig.as_ref().clone(), name)).await?;
         let ours = ListParams::default()
             .labels("app.kubernetes.io/name in (landbridge-apiserver, landbridge-agent)");
-        let pods = Api::<Pod>::all(client.clone()).list(&ours).await.map_err(api_error)?;
+        let pods = async { Api::<Pod>::all(client.clone()).list(&ours).await.map_err(api_error) };
+        let pods = in_time(&context.name, timeout, pods).await?;
         let read = async |pod: &Pod| {
             let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
             let params = LogParams { tail_lines: Some(LOG_LINES), timestamps: true, ..LogParams::default() };
-            let log = Api::<Pod>::namespaced(client.clone(), &namespace).logs(&name, &params).await;
-            (format!("{folder}/{name}.log"), log.unwrap_or_else(|error| format!("{:#}", api_error(error))))
+            let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
+            let log = async { pods.logs(&name, &params).await.map_err(api_error) };
+            let log = in_time(&context.name, timeout.saturating_mul(5), log).await;
+            (format!("{folder}/{name}.log"), log.unwrap_or_else(|error| format!("{error:#}")))
         };
         anyhow::Ok(join_all(pods.iter().map(read)).await)
     };

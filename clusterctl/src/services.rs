@@ -89,6 +89,9 @@ struct Weight {
     /// Show how new connections are distributed, until that follows from the weights
     #[arg(short, long, conflicts_with = "reset")]
     watch: bool,
+    /// Longest wait for a cluster
+    #[arg(long, default_value = "3s", value_name = "DURATION")]
+    timeout: humantime::Duration,
     #[command(flatten)]
     contexts: Contexts,
 }
@@ -149,7 +152,7 @@ impl Weight {
             bail!("cluster {name} has two weights: name each cluster once");
         }
         runtime()?.block_on(async {
-            let mesh = Mesh::open(&self.contexts, &names).await;
+            let mesh = Mesh::open(&self.contexts, &names, *self.timeout).await;
             let weights = self.weights.iter().map(|weight| (mesh.own_name(&weight.cluster), weight.weight));
             let weights: BTreeMap<_, _> = weights.collect();
             let request = SetWeightsRequest {

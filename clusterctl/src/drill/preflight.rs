@@ -8,6 +8,7 @@ use landbridge_output::escaped;
 
 use super::fault::{DrillFault, Known, Place, Where};
 use super::lease::Lease;
+use crate::admin::CALL_TIMEOUT;
 use crate::contexts::Contexts;
 use crate::mesh::{Member, Mesh};
 
@@ -44,7 +45,8 @@ impl Plan {
     pub(super) async fn new(contexts: &Contexts, wish: Wish<'_>) -> anyhow::Result<Self> {
         let Wish { mut fault, service, from, fault_id, force } = wish;
         let names = fault.clusters().into_iter().chain(from.map(|from| from.cluster.as_str()));
-        let mesh = Mesh::open(contexts, &names.map(str::to_owned).collect::<Vec<_>>()).await;
+        let mesh =
+            Mesh::open(contexts, &names.map(str::to_owned).collect::<Vec<_>>(), 2 * CALL_TIMEOUT).await;
         if let Some(error) = mesh.unreachable.first() {
             bail!("{error:#}; a drill needs all clusters, because each of them injects the fault");
         }

@@ -167,7 +167,7 @@ impl Change {
                 let client = client(kubeconfig.as_ref().clone(), context).await?;
                 annotate_object(client, context, annotated, self.dry_run).await
             }
-            Access::Socket(_) => {
+            Access::Socket(_) | Access::Invalid(_) => {
                 let cluster = Cluster::open(context).await?;
                 let Annotated { namespace, name, global } = annotated;
                 let request = AnnotateRequest {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
 
+use crate::admin::CALL_TIMEOUT;
 use crate::contexts::{Access, Contexts};
 use crate::mesh::{Member, Mesh};
 
@@ -52,7 +53,7 @@ impl<'a> Clusters<'a> {
         if !self.members.contains_key(name) && self.open(name).await.is_err() && !self.has_all {
             // Its context has another name.
             self.has_all = true;
-            for member in Mesh::open(self.contexts, &[]).await.members {
+            for member in Mesh::open(self.contexts, &[], CALL_TIMEOUT).await.members {
                 self.members.entry(member.name.clone()).or_insert(member);
             }
         }

@@ -203,10 +203,10 @@ impl Tour {
                 |requests: Requests| requests.failed() == 0 && requests.clusters().len() == clusters;
             try_wait_until(what, TIMEOUT, || run_client(&self.a, web, 100).is_ok_and(is_good))
         };
-        self.clusterctl(&["drain", "b"])?;
+        self.clusterctl(&["drain", "b", "--timeout", "20s"])?;
         wait_for("cluster a to answer all requests", 1)?;
         send_requests(&self.a, web)?;
-        self.clusterctl(&["undrain", "b"])?;
+        self.clusterctl(&["undrain", "b", "--timeout", "20s"])?;
         wait_for("both clusters to answer", 2)?;
         Ok(())
     }
