@@ -2,13 +2,15 @@
 
 mod progress;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use anyhow::bail;
+use anyhow::{anyhow, bail, ensure};
 use clap::Args;
-use landbridge_apiserver_api::v1::DrainRequest;
+use futures_util::future::{join_all, try_join_all};
+use landbridge_apiserver_api::v1::{DrainRequest, DrainResponse, DrainStatus};
 use landbridge_output::{Mark, eprintln, escaped, print_line};
 use tonic::Code;
 
@@ -58,6 +60,7 @@ Examples:
 Exit codes:
   0  success
   1  failure
+  5  with --from: some of the clusters are unchanged
   6  refused, because services have no healthy backend elsewhere";
 
 /// Send new connections to a drained cluster, node or service again
@@ -69,6 +72,9 @@ pub(crate) struct Undrain {
     /// Return gradually, over this time [default: at once]
     #[arg(long, value_name = "DURATION")]
     over: Option<humantime::Duration>,
+    /// Only print what would change
+    #[arg(long)]
+    dry_run: bool,
 }
 
 const UNDRAIN_EXAMPLES: &str = "\
@@ -78,7 +84,7 @@ Examples:
 
 Exit codes:
   0  success
-  1  failure
+  1  failure, or it stays drained
   5  some clusters did not respond";
 
 /// What the commands change.
@@ -103,129 +109,178 @@ struct Target {
 impl Drain {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let part = self.target.part()?;
-        let request = DrainRequest {
-            force: self.force,
-            dry_run: self.dry_run,
-            over_millis: millis(self.over),
-            ..part.request()
-        };
         runtime()?.block_on(async {
-            if self.target.from.is_empty() {
-                let context = self.target.contexts.find(&part.cluster)?;
-                let mut owner = match Member::open(context).await {
-                    Ok(owner) => owner,
-                    Err(error) => bail!("{error:#}\n{}", self.target.advice(&part).await),
-                };
-                return self.drain(&part, &mut owner, request).await;
-            }
-            let mesh = Mesh::open(&self.target.contexts, &self.target.clusters(), *self.target.timeout).await;
-            let peer = mesh.own_name(&part.cluster);
-            let mut outcome = ExitCode::SUCCESS;
-            for name in &self.target.from {
-                let mut client = Member::open(self.target.contexts.find(name)?).await?;
-                let request = DrainRequest { peer: peer.clone(), ..request.clone() };
-                let done = self.drain(&part, &mut client, request).await?;
-                if done != ExitCode::SUCCESS {
-                    outcome = done;
+            let (members, peer) = if self.target.from.is_empty() {
+                (vec![self.target.owner(&part).await?], String::new())
+            } else {
+                let (mut mesh, peer) = self.target.clients(&part).await?;
+                if let Some(error) = mesh.unreachable.pop() {
+                    return Err(error.context("nothing has changed"));
                 }
+                (mesh.members, peer)
+            };
+            let (force, over_millis) = (self.force, millis(self.over));
+            let request = DrainRequest { peer, force, over_millis, ..part.request() };
+            if !self.check(&part, &members, &request).await? {
+                return Ok(ExitCode::from(REFUSED));
             }
-            Ok(outcome)
+            if self.dry_run {
+                return Ok(ExitCode::SUCCESS);
+            }
+            self.drain(&part, &members, &request).await
         })
+    }
+
+    /// Asks all clusters before any of them changes. Returns whether the drain may begin.
+    async fn check(&self, part: &Part, members: &[Member], request: &DrainRequest) -> anyhow::Result<bool> {
+        let request = DrainRequest { dry_run: true, ..request.clone() };
+        let responses = try_join_all(members.iter().map(|member| call(member, request.clone()))).await?;
+        let last: BTreeSet<_> = responses.iter().flat_map(|response| &response.last_backends).collect();
+        let services = last.iter().map(|name| escaped(name)).collect::<Vec<_>>().join(", ");
+        if last.is_empty() {
+            if self.dry_run {
+                print_line(format_args!(
+                    "{} {part} can be drained: services have other backends",
+                    Mark::Good
+                ))?;
+            }
+        } else if self.force {
+            eprintln!(
+                "{} {part} has the last healthy backends of {services}: they get new connections until there are others",
+                Mark::Warning
+            );
+        } else {
+            eprintln!(
+                "{} nothing has changed: {part} has the last healthy backends of {services}; start others elsewhere, or use --force",
+                Mark::Bad
+            );
+        }
+        Ok(last.is_empty() || self.force)
     }
 
     async fn drain(
         &self,
         part: &Part,
-        member: &mut Member,
-        request: DrainRequest,
+        members: &[Member],
+        request: &DrainRequest,
     ) -> anyhow::Result<ExitCode> {
-        let clients = (!request.peer.is_empty()).then(|| member.name.clone());
-        let drained = if request.peer.is_empty() { member.name.clone() } else { request.peer.clone() };
-        let response = member.cluster.api.drain(request).await;
-        let response = response.map_err(|status| member.cluster.error(&status))?.into_inner();
-        let of_clients = clients.map(|name| format!(" from cluster {}", escaped(&name))).unwrap_or_default();
-        if !response.last_backends.is_empty() {
-            let services: Vec<_> = response.last_backends.iter().map(|name| escaped(name)).collect();
-            eprintln!(
-                "{} nothing has changed: {part} has the last healthy backends of {}; start others elsewhere, or use --force",
-                Mark::Bad,
-                services.join(", ")
-            );
-            return Ok(ExitCode::from(REFUSED));
-        }
-        if self.dry_run {
-            print_line(format_args!("{} {part} can be drained: services have other backends", Mark::Good))?;
-            return Ok(ExitCode::SUCCESS);
-        }
-        let left = time_until(response.complete_millis).map(humantime::format_duration);
-        let is_gradual = left.is_some();
-        let again = if response.changed { "" } else { ", as before" };
-        match left {
-            None => {
-                print_line(format_args!("{} {part} gets no new connections{of_clients}{again}", Mark::Good))?;
+        let responses = join_all(members.iter().map(|member| call(member, request.clone()))).await;
+        let (mut done, mut gradual) = (0, Vec::new());
+        for (member, response) in members.iter().zip(responses) {
+            let from = if request.peer.is_empty() {
+                String::new()
+            } else {
+                format!(" from cluster {}", escaped(&member.name))
+            };
+            let response = match response {
+                Ok(response) if self.force || response.last_backends.is_empty() => response,
+                failed => {
+                    let error =
+                        failed.err().unwrap_or_else(|| anyhow!("a service has just lost its other backends"));
+                    eprintln!("{} {part} is not drained{from}: {error:#}", Mark::Bad);
+                    continue;
+                }
+            };
+            done += 1;
+            let others = if response.last_backends.is_empty() { "" } else { " for other services" };
+            let again = if response.changed { "" } else { ", as before" };
+            match time_until(response.complete_millis).map(humantime::format_duration) {
+                None => print_line(format_args!(
+                    "{} {part} gets no new connections{others}{from}{again}",
+                    Mark::Good
+                ))?,
+                Some(left) => {
+                    gradual.push(member);
+                    print_line(format_args!(
+                        "{} {part} gets fewer new connections{others}{from}, and none in {left}{again}",
+                        Mark::Good
+                    ))?;
+                }
             }
-            Some(left) => print_line(format_args!(
-                "{} {part} gets fewer new connections{of_clients}, and none in {left}{again}",
-                Mark::Good
-            ))?,
+        }
+        if done == 0 {
+            return Ok(ExitCode::FAILURE);
         }
         print_line(format_args!("  Progress: clusterctl status    Undo: {}", self.target.undo()))?;
-        if self.wait && is_gradual {
-            progress::wait(part, &drained, member).await?;
+        for member in gradual.into_iter().filter(|_| self.wait) {
+            let drained = if request.peer.is_empty() { &member.name } else { &request.peer };
+            progress::wait(part, drained, member).await?;
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(if done == members.len() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) })
     }
+}
+
+async fn call(member: &Member, request: DrainRequest) -> anyhow::Result<DrainResponse> {
+    let response = member.cluster.api.clone().drain(request).await;
+    Ok(response.map_err(|status| member.cluster.error(&status))?.into_inner())
 }
 
 impl Undrain {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let part = self.target.part()?;
-        let request = DrainRequest { undrain: true, over_millis: millis(self.over), ..part.request() };
+        let (dry_run, over_millis) = (self.dry_run, millis(self.over));
+        let request = DrainRequest { undrain: true, dry_run, over_millis, ..part.request() };
         runtime()?.block_on(async {
-            let mesh = Mesh::open(&self.target.contexts, &self.target.clusters(), *self.target.timeout).await;
-            let owner = mesh.own_name(&part.cluster);
-            let is_wanted = |member: &Member| {
-                let mut from = self.target.from.iter();
-                self.target.from.is_empty() || from.any(|name| mesh.own_name(name) == member.name)
+            let Target { contexts, timeout, from, .. } = &self.target;
+            let (mut mesh, owner) = if from.is_empty() {
+                let mesh = Mesh::open(contexts, std::slice::from_ref(&part.cluster), **timeout).await;
+                let owner = mesh.own_name(&part.cluster);
+                (mesh, owner)
+            } else {
+                self.target.clients(&part).await?
             };
-            let (mut latest, mut has_changed, mut asked) = (None, false, 0);
-            for member in mesh.members.iter().filter(|member| is_wanted(member)) {
+            let mut responses = Vec::new();
+            for member in &mesh.members {
                 let is_owner = member.name == owner;
-                if !is_owner && (part.node.is_some() || !member.peers.contains(&owner)) {
-                    continue;
-                }
-                let peer = if is_owner { String::new() } else { owner.clone() };
-                let mut api = member.cluster.api.clone();
-                let response = match api.drain(DrainRequest { peer, ..request.clone() }).await {
-                    Err(status) if status.code() == Code::Unimplemented => continue,
-                    response => response.map_err(|status| member.cluster.error(&status))?.into_inner(),
-                };
-                asked += 1;
-                has_changed |= response.changed;
-                latest = latest.max(time_until(response.complete_millis));
-                for drain in &response.remaining {
-                    let other = Part::of(drain);
-                    print_line(format_args!("  {other} is still drained: {}", undo_of(drain, &member.name)))?;
+                if is_owner || (part.node.is_none() && member.peers.contains(&owner)) {
+                    let peer = if is_owner { String::new() } else { owner.clone() };
+                    match member.cluster.api.clone().drain(DrainRequest { peer, ..request.clone() }).await {
+                        Ok(response) => responses.push((member.name.as_str(), response.into_inner())),
+                        // An older version has no drains.
+                        Err(status) if status.code() == Code::Unimplemented => {}
+                        Err(status) => mesh.unreachable.push(member.cluster.error(&status)),
+                    }
                 }
             }
             for error in &mesh.unreachable {
                 eprintln!("{} {error:#}", Mark::Bad);
             }
-            if asked == 0 {
-                bail!("no cluster that knows {part} responds; check its name, and run the command again");
+            if responses.is_empty() {
+                bail!("no cluster has returned {part} to service; check its name, and run the command again");
             }
-            match (has_changed, latest) {
-                (false, _) => print_line(format_args!("{} {part} was in service", Mark::Good))?,
-                (true, None) => print_line(format_args!("{} {part} is in service again", Mark::Good))?,
-                (true, Some(left)) => print_line(format_args!(
-                    "{} {part} returns to service within {}",
-                    Mark::Good,
-                    humantime::format_duration(left)
-                ))?,
-            }
-            let is_complete = mesh.unreachable.is_empty();
-            Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) })
+            let is_back = self.print(&part, &owner, &responses)?;
+            Ok(match (mesh.unreachable.is_empty(), is_back) {
+                (false, _) => ExitCode::from(PARTIAL),
+                (true, false) => ExitCode::FAILURE,
+                (true, true) => ExitCode::SUCCESS,
+            })
         })
+    }
+
+    /// Prints the responses of clusters. Returns false if the part stays drained.
+    fn print(&self, part: &Part, owner: &str, responses: &[(&str, DrainResponse)]) -> anyhow::Result<bool> {
+        let has_owner = responses.iter().any(|(name, _)| *name == owner);
+        let (mut lines, mut is_back) = (BTreeSet::new(), true);
+        for (name, response) in responses {
+            // The others may not have the change of the owner yet.
+            let is_current = |drain: &&DrainStatus| drain.only_here || *name == owner || !has_owner;
+            for drain in response.remaining.iter().filter(is_current) {
+                is_back &= !part.is_drained_by(owner, drain);
+                lines.insert(format!("  {} is still drained: {}", Part::of(drain), undo_of(drain, name)));
+            }
+        }
+        let has_changed = responses.iter().any(|(_, response)| response.changed);
+        let left = responses.iter().filter_map(|(_, response)| time_until(response.complete_millis)).max();
+        let state = match left.map(humantime::format_duration) {
+            _ if !is_back => "stays out of service, because it is drained for all clusters".to_owned(),
+            _ if !has_changed => "was in service".to_owned(),
+            _ if self.dry_run => "would return to service; nothing has changed".to_owned(),
+            None => "is in service again".to_owned(),
+            Some(left) => format!("returns to service within {left}"),
+        };
+        print_line(format_args!("{} {part} {state}", if is_back { Mark::Good } else { Mark::Bad }))?;
+        lines.iter().try_for_each(print_line)?;
+        Ok(is_back)
     }
 }
 
@@ -233,21 +288,38 @@ impl Target {
     /// Splits the target at its last `/`, unless all of it is the name of a cluster.
     fn part(&self) -> anyhow::Result<Part> {
         let target = &self.name;
+        // In the admin API, an empty name means the whole cluster.
+        ensure!(self.service.as_deref() != Some(""), "--service is empty; use NAMESPACE/NAME");
         let whole = Part { cluster: target.clone(), node: None, service: self.service.clone() };
         match target.rsplit_once('/') {
             Some((cluster, node)) if self.contexts.find(target).is_err() => {
-                if self.service.is_some() {
-                    bail!("{target} is a node: name either a node or a service");
-                }
+                ensure!(!node.is_empty(), "{target} names no node; use CLUSTER or CLUSTER/NODE");
+                ensure!(self.service.is_none(), "{target} is a node: name either a node or a service");
                 Ok(Part { cluster: cluster.to_owned(), node: Some(node.to_owned()), service: None })
             }
             _ => Ok(whole),
         }
     }
 
-    fn clusters(&self) -> Vec<String> {
-        let target = self.part().map(|part| part.cluster);
-        target.into_iter().chain(self.from.iter().cloned()).collect()
+    /// Opens the cluster that has the part.
+    async fn owner(&self, part: &Part) -> anyhow::Result<Member> {
+        match Member::open_within(self.contexts.find(&part.cluster)?, *self.timeout).await {
+            Ok(owner) => Ok(owner),
+            Err(error) => bail!("{error:#}\n{}", self.advice(part).await),
+        }
+    }
+
+    /// Opens the clusters of `--from`. Also returns the name under which they know the cluster of the part.
+    async fn clients(&self, part: &Part) -> anyhow::Result<(Mesh, String)> {
+        let mesh = Mesh::of(self.contexts.find_all(&self.from)?, *self.timeout).await;
+        // That cluster is probably down, so it is asked only if its context has another name.
+        if !mesh.members.iter().any(|member| member.peers.contains(&part.cluster))
+            && let Ok(context) = self.contexts.find(&part.cluster)
+            && let Ok(owner) = Member::open_within(context, *self.timeout).await
+        {
+            return Ok((mesh, owner.name));
+        }
+        Ok((mesh, part.cluster.clone()))
     }
 
     /// The command that undoes a drain.
@@ -284,7 +356,7 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    pub(crate) fn of(drain: &landbridge_apiserver_api::v1::DrainStatus) -> Self {
+    pub(crate) fn of(drain: &DrainStatus) -> Self {
         let given = |text: &String| (!text.is_empty()).then(|| text.clone());
         Self { cluster: drain.cluster.clone(), node: given(&drain.node), service: given(&drain.service) }
     }
@@ -310,7 +382,7 @@ impl fmt::Display for Part {
 }
 
 /// The command that ends a drain. `reported_by` is the cluster whose status has it.
-pub(crate) fn undo_of(drain: &landbridge_apiserver_api::v1::DrainStatus, reported_by: &str) -> String {
+pub(crate) fn undo_of(drain: &DrainStatus, reported_by: &str) -> String {
     let node = if drain.node.is_empty() { String::new() } else { format!("/{}", drain.node) };
     let service =
         if drain.service.is_empty() { String::new() } else { format!(" --service {}", drain.service) };
@@ -337,7 +409,7 @@ mod tests {
 
     #[test]
     fn the_undo_command_names_the_same_part() {
-        let drain = landbridge_apiserver_api::v1::DrainStatus {
+        let drain = DrainStatus {
             cluster: "b".to_owned(),
             service: "shop/cart".to_owned(),
             only_here: true,

@@ -12,15 +12,16 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
-use landbridge_apiserver_api::v1::{GetStatusRequest, SetWeightsRequest};
+use futures_util::future::join_all;
+use landbridge_apiserver_api::v1::{GetStatusRequest, SetWeightsRequest, SetWeightsResponse};
 use landbridge_output::{Mark, eprintln, escaped, print_line};
-use tonic::Code;
+use tonic::{Code, Response, Status};
 
 use crate::cells::list;
 use crate::completion::services;
 use crate::contexts::Contexts;
 use crate::drain::{millis, time_until};
-use crate::mesh::Mesh;
+use crate::mesh::{Member, Mesh};
 use crate::reading::{Question, Reading};
 use crate::{PARTIAL, runtime};
 
@@ -89,6 +90,9 @@ struct Weight {
     /// Show how new connections are distributed, until that follows from the weights
     #[arg(short, long, conflicts_with = "reset")]
     watch: bool,
+    /// Only check whether all clusters accept the weights
+    #[arg(long, conflicts_with = "watch")]
+    dry_run: bool,
     /// Longest wait for a cluster
     #[arg(long, default_value = "3s", value_name = "DURATION")]
     timeout: humantime::Duration,
@@ -152,7 +156,7 @@ impl Weight {
             bail!("cluster {name} has two weights: name each cluster once");
         }
         runtime()?.block_on(async {
-            let mesh = Mesh::open(&self.contexts, &names, *self.timeout).await;
+            let mut mesh = Mesh::open(&self.contexts, &names, *self.timeout).await;
             let weights = self.weights.iter().map(|weight| (mesh.own_name(&weight.cluster), weight.weight));
             let weights: BTreeMap<_, _> = weights.collect();
             let request = SetWeightsRequest {
@@ -161,30 +165,30 @@ impl Weight {
                 over_millis: millis(self.over),
                 dry_run: false,
             };
-            let (mut done, mut without_service, mut replaced, mut complete) =
-                (vec![], vec![], HashMap::new(), 0);
-            for member in &mesh.members {
-                let mut api = member.cluster.api.clone();
-                match api.set_weights(request.clone()).await {
+            let members = Self::check(&mesh, &request).await?;
+            if self.dry_run {
+                let names = list(members.iter().map(|member| escaped(&member.name)));
+                print_line(format_args!(
+                    "{} clients in {names} can get these weights; nothing has changed",
+                    Mark::Good
+                ))?;
+                return Ok(report_unchanged(&mesh));
+            }
+            let (mut done, mut failed, mut replaced, mut complete) = (vec![], vec![], HashMap::new(), 0);
+            for (member, response) in members.iter().zip(set_weights(&members, &request).await) {
+                match response {
                     Ok(response) => {
-                        let response = response.into_inner();
                         complete = complete.max(response.complete_millis);
                         replaced.extend(response.replaced);
                         done.push(escaped(&member.name));
                     }
-                    Err(status) if status.code() == Code::FailedPrecondition => {
-                        without_service.push(member.cluster.error(&status));
-                    }
-                    Err(status) => return Err(member.cluster.error(&status)),
+                    Err(status) => failed.push(member.cluster.error(&status)),
                 }
             }
+            mesh.unreachable.extend(failed);
             if done.is_empty() {
-                let reasons = mesh.unreachable.into_iter().chain(without_service);
-                let reasons: Vec<_> = reasons.map(|error| format!("{error:#}")).collect();
-                bail!(
-                    "{}",
-                    if reasons.is_empty() { "no cluster is known".to_owned() } else { reasons.join("\n") }
-                );
+                report_unchanged(&mesh);
+                return Ok(ExitCode::FAILURE);
             }
             self.print(&done, &replaced, complete)?;
             if self.watch {
@@ -195,6 +199,27 @@ impl Weight {
             }
             Ok(report_unchanged(&mesh))
         })
+    }
+
+    /// Asks all clusters before any of them changes. Returns those that have the service.
+    async fn check<'a>(mesh: &'a Mesh, request: &SetWeightsRequest) -> anyhow::Result<Vec<&'a Member>> {
+        let all: Vec<_> = mesh.members.iter().collect();
+        let responses = set_weights(&all, &SetWeightsRequest { dry_run: true, ..request.clone() }).await;
+        let mut reasons: Vec<_> = mesh.unreachable.iter().map(|error| format!("{error:#}")).collect();
+        let mut members = Vec::new();
+        for (member, response) in all.into_iter().zip(responses) {
+            match response {
+                Ok(_) => members.push(member),
+                Err(status) if status.code() == Code::FailedPrecondition => {
+                    reasons.push(member.cluster.error(&status).to_string());
+                }
+                Err(status) => return Err(member.cluster.error(&status).context("nothing has changed")),
+            }
+        }
+        if members.is_empty() {
+            bail!("{}", reasons.join("\n"));
+        }
+        Ok(members)
     }
 
     fn print(
@@ -227,6 +252,17 @@ impl Weight {
             }
         }
     }
+}
+
+/// Calls these clusters at the same time.
+async fn set_weights(
+    members: &[&Member],
+    request: &SetWeightsRequest,
+) -> Vec<Result<SetWeightsResponse, Status>> {
+    let call = async |member: &&Member| {
+        member.cluster.api.clone().set_weights(request.clone()).await.map(Response::into_inner)
+    };
+    join_all(members.iter().map(call)).await
 }
 
 /// Names the clusters whose clients are unchanged.

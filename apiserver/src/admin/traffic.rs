@@ -46,11 +46,10 @@ impl AdminContext {
             node: self.parse_node(request, peer.is_some())?,
             service: (!request.service.is_empty()).then(|| parse_service(&request.service)).transpose()?,
         };
-        if !request.undrain {
-            let last: Vec<_> = self.last_backends(&part).await?.iter().map(ToString::to_string).collect();
-            if !last.is_empty() && !request.force {
-                return Ok(DrainResponse { last_backends: last, ..DrainResponse::default() });
-            }
+        let last = if request.undrain { Vec::new() } else { self.last_backends(&part).await? };
+        let last_backends: Vec<_> = last.iter().map(ToString::to_string).collect();
+        if !last.is_empty() && !request.force {
+            return Ok(DrainResponse { last_backends, ..DrainResponse::default() });
         }
         let target = if request.undrain { Ramp::ALL } else { 0 };
         let change = |drains: &mut Drains| part.shift(drains, target, now, duration);
@@ -73,13 +72,16 @@ impl AdminContext {
         if is_changed && !request.dry_run {
             info!(%part, undrain = request.undrain, duration_ms = duration, "traffic is shifted by an operator");
         }
-        let remaining = drain_status(&part.cluster, &drains, peer.is_some(), now);
-        Ok(DrainResponse {
-            last_backends: Vec::new(),
-            changed: is_changed,
-            complete_millis: ramp.end,
-            remaining: if request.undrain { remaining.collect() } else { Vec::new() },
-        })
+        let mut remaining = Vec::new();
+        if request.undrain {
+            remaining.extend(drain_status(&part.cluster, &drains, peer.is_some(), now));
+            if let Some(peer) = &peer {
+                let published = self.traffic().await?.drains.remove(peer).unwrap_or_default();
+                remaining.extend(drain_status(peer, &published, false, now));
+            }
+            remaining.retain(|drain| drain.target < Ramp::ALL);
+        }
+        Ok(DrainResponse { last_backends, changed: is_changed, complete_millis: ramp.end, remaining })
     }
 
     /// Sets the weights of a service for the clients of this cluster.

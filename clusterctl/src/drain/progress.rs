@@ -38,7 +38,7 @@ pub(super) async fn wait(part: &Part, cluster: &str, member: &Member) -> anyhow:
 }
 
 impl Part {
-    fn is_drained_by(&self, cluster: &str, drain: &DrainStatus) -> bool {
+    pub(super) fn is_drained_by(&self, cluster: &str, drain: &DrainStatus) -> bool {
         let drained = Self::of(drain);
         drained.cluster == cluster && (&drained.node, &drained.service) == (&self.node, &self.service)
     }

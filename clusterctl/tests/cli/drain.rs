@@ -75,7 +75,12 @@ fn a_cluster_is_drained_unless_a_service_would_lose_its_last_backends() {
         let (code, refusal) = run(args);
         assert!(code == Some(6) && refusal.contains("shop/vault") && !refusal.contains("cart"), "{refusal}");
     }
+    let (code, forced) = run(&["drain", "b", "--force", "--dry-run"]);
+    assert!(code == Some(0) && forced.contains("last healthy backends of shop/vault"), "{forced}");
     assert_eq!(status(&clusters, "b")["drains"], serde_json::json!([]));
+    // Cluster b refuses, because it is not its own peer.
+    assert_eq!(run(&["drain", "b", "--from", "a,b"]).0, Some(1));
+    assert_eq!(status(&clusters, "a")["drains"], serde_json::json!([]));
 
     let drain = ["drain", "b", "--over", "1h", "--force"];
     let (code, drained) = run(&drain);
@@ -91,6 +96,9 @@ fn a_cluster_is_drained_unless_a_service_would_lose_its_last_backends() {
         let drains = status(&clusters, "a")["drains"].clone();
         drains[0]["cluster"] == "b" && drains[0]["completeMillis"] == end && drains[0]["onlyHere"] == false
     });
+    let (code, stays) = run(&["undrain", "b", "--from", "a"]);
+    assert!(code == Some(1) && stays.contains("cluster b is still drained: clusterctl undrain b"), "{stays}");
+    assert!(run(&["undrain", "b", "--dry-run"]).1.contains("would return to service"));
     let (_, table) = run(&["status"]);
     let row = table.lines().find(|line| line.starts_with("cluster b ")).unwrap_or_default();
     assert!(row.contains("none in ") && row.ends_with("all clusters  clusterctl undrain b"), "{table}");
@@ -127,6 +135,8 @@ fn weights_hold_for_the_clients_of_all_clusters() {
     let clusters = connected();
     let run = |args: &[&str]| text(&clusters.clusterctl(args));
     let weight = ["services", "weight", "shop/cart"];
+    assert_eq!(run(&[&weight[..], &["a=1", "--dry-run"]].concat()).0, Some(0));
+    assert_eq!(status(&clusters, "a")["weights"], serde_json::json!([]));
     let (code, set) = run(&[&weight[..], &["a=90", "b=10"]].concat());
     assert_eq!(code, Some(0), "{set}");
     assert!(set.contains("clients in a, b distribute new connections to shop/cart: a 90 %, b 10 %"), "{set}");
@@ -147,6 +157,8 @@ fn weights_hold_for_the_clients_of_all_clusters() {
         (&["services", "weight", "shop/cart", "a=1", "a=2"], "two weights"),
         (&["services", "weight", "shop/nothing", "a=1"], "has no global service shop/nothing"),
         (&["services", "weight", "cart", "a=1"], "use NAMESPACE/NAME"),
+        (&["drain", "b/", "--force"], "names no node"),
+        (&["drain", "b", "--service=", "--force"], "--service is empty"),
         (&["drain", "b/b9"], "cluster b has no node b9; it has b1"),
         (&["drain", "b", "--service", "shop/nothing"], "has no global service shop/nothing"),
         (&["drain", "b", "--over", "8days"], "at most 7 days"),
