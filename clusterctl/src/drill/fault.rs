@@ -20,6 +20,11 @@ const NAME_OF_CONTEXT: &str = "; for a context with ':' or '/', use the name of 
 /// Limit of the API.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
+/// From this loss on, in thousandths, connections and health probes fail.
+const OUTAGE_LOSS: u32 = 200;
+/// From this delay on, clients and health probes run into timeouts.
+const OUTAGE_DELAY: Duration = Duration::from_secs(1);
+
 /// The flags that select the fault.
 #[derive(Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
@@ -267,11 +272,14 @@ impl DrillFault {
     }
 
     /// Whether clients lose the backends: only then others have to take over.
-    pub(crate) const fn is_outage(&self) -> bool {
-        matches!(
-            self,
-            Self::Packets { disturbance: Disturbance::Loss(ALL), .. } | Self::Backends { delay: None, .. }
-        )
+    pub(crate) fn is_outage(&self) -> bool {
+        match self {
+            Self::Packets { disturbance: Disturbance::Loss(loss), .. } => *loss >= OUTAGE_LOSS,
+            Self::Packets { disturbance: Disturbance::Delay(delay), .. }
+            | Self::Backends { delay: Some(delay), .. } => *delay >= OUTAGE_DELAY,
+            Self::Backends { delay: None, .. } => true,
+            Self::StoreLeader { .. } => false,
+        }
     }
 
     /// Clusters that the fault names.
@@ -455,6 +463,15 @@ mod tests {
         assert_eq!((slow[0].1.service.as_str(), slow[0].2.delay_millis), ("shop/cart", 250));
         assert!(injected("--refuse-backends b")[0].2.refuse);
         assert_eq!(injected("--loss a:b=2.5%")[0].2.loss, 25);
+    }
+
+    #[test]
+    fn heavy_loss_and_long_delays_are_outages() {
+        let is_outage = |args| parse(args).unwrap().is_outage();
+        let heavy =
+            ["--kill b", "--loss b=99.9%", "--delay b=10s", "--slow-backends b=1s", "--refuse-backends b"];
+        assert!(heavy.into_iter().all(is_outage));
+        assert!(!["--loss b=5%", "--delay a:b=100ms", "--store-leader a"].into_iter().any(is_outage));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, bail};
 use landbridge_apiserver_api::v1::{DrainRequest, GetStatusRequest, GetStatusResponse, ServiceStatus};
 use landbridge_output::escaped;
+use tonic::Code;
 
 use super::fault::{DrillFault, Known, Place, Where};
 use super::lease::Lease;
@@ -209,38 +210,65 @@ async fn outages(
     if !fault.is_outage() {
         return Ok(Vec::new());
     }
-    let avoided = fault.cluster(source);
     let mut dangers = Vec::new();
-    // The same question as before a drain: does a service lose its last healthy backends?
     for member in &mesh.members {
-        let request = match fault {
-            DrillFault::Packets { place: Where::Place(Place { node: Some(node), .. }), .. } => (member.name
-                == avoided)
-                .then(|| DrainRequest { node: node.clone(), ..DrainRequest::default() }),
-            DrillFault::Packets { place: Where::Link(link), .. } => {
-                let other = [(&link.from, &link.to), (&link.to, &link.from)];
-                let other = other.into_iter().find(|(own, _)| **own == member.name).map(|(_, other)| other);
-                other.map(|peer| DrainRequest { peer: peer.clone(), ..DrainRequest::default() })
-            }
-            _ => {
-                let is_peer = member.peers.iter().any(|peer| peer == avoided);
-                is_peer.then(|| DrainRequest { peer: avoided.to_owned(), ..DrainRequest::default() })
-            }
-        };
-        let Some(request) = request else { continue };
-        let only = if matches!(fault, DrillFault::Backends { .. }) { name } else { "" };
-        let request = DrainRequest { dry_run: true, service: only.to_owned(), ..request };
-        let drained = member.cluster.api.clone().drain(request).await;
-        let last = drained.map_err(|status| member.cluster.error(&status))?.into_inner().last_backends;
-        dangers.extend(last.iter().map(|service| {
-            format!(
-                "clients in cluster {} lose the last healthy backends of {}",
-                member.name,
-                escaped(service)
-            )
+        let lost = lost_services(mesh, member, fault, name, fault.cluster(source)).await?;
+        dangers.extend(lost.iter().map(|service| {
+            let (cluster, service) = (escaped(&member.name), escaped(service));
+            format!("clients in cluster {cluster} lose the last healthy backends of {service}")
         }));
     }
     Ok(dangers)
+}
+
+/// Returns the services that the clients of `member` lose, if cluster `failed` has the fault. `measured` is the drill's service.
+async fn lost_services(
+    mesh: &Mesh,
+    member: &Member,
+    fault: &DrillFault,
+    measured: &str,
+    failed: &str,
+) -> anyhow::Result<Vec<String>> {
+    let is_failed = member.name == failed;
+    let of_peer = |peer: &str| {
+        let is_peer = member.peers.iter().any(|known| known == peer);
+        is_peer.then(|| DrainRequest { peer: peer.to_owned(), ..DrainRequest::default() })
+    };
+    // The same question as before a drain: does a service lose its last healthy backends?
+    let request = match fault {
+        DrillFault::Packets { place: Where::Place(Place { node: Some(node), .. }), .. } => {
+            is_failed.then(|| DrainRequest { node: node.clone(), ..DrainRequest::default() })
+        }
+        DrillFault::Packets { place: Where::Place(_), .. } if is_failed => {
+            return Ok(only_in_peers(&status(mesh, failed).await?));
+        }
+        DrillFault::Packets { place: Where::Link(link), .. } if link.from == member.name => of_peer(&link.to),
+        DrillFault::Packets { place: Where::Link(link), .. } => {
+            of_peer(&link.from).filter(|_| link.to == member.name)
+        }
+        DrillFault::Backends { .. } => {
+            let request = if is_failed { Some(DrainRequest::default()) } else { of_peer(failed) };
+            request.map(|request| DrainRequest { service: measured.to_owned(), ..request })
+        }
+        _ => of_peer(failed),
+    };
+    let Some(request) = request else { return Ok(Vec::new()) };
+    let is_of_service = !request.service.is_empty();
+    match member.cluster.api.clone().drain(DrainRequest { dry_run: true, ..request }).await {
+        Ok(response) => Ok(response.into_inner().last_backends),
+        // This cluster does not use the service.
+        Err(status) if is_of_service && status.code() == Code::FailedPrecondition => Ok(Vec::new()),
+        Err(status) => Err(member.cluster.error(&status)),
+    }
+}
+
+/// Returns the services of a cluster that have healthy backends only in other clusters.
+fn only_in_peers(status: &GetStatusResponse) -> Vec<String> {
+    let services = status.services.iter().filter(|service| {
+        let mut healthy = service.backends.iter().filter(|(_, healthy)| **healthy > 0).peekable();
+        healthy.peek().is_some() && healthy.all(|(cluster, _)| *cluster != status.cluster)
+    });
+    services.map(|service| format!("{}/{}", service.namespace, service.name)).collect()
 }
 
 #[cfg(test)]
@@ -291,6 +319,19 @@ mod tests {
         assert_eq!(other_node(&failed, &status(&["b1", "b2"])).unwrap(), "b2");
         assert!(other_node(&failed, &status(&["b1"])).is_err());
         assert_eq!(other_node(&fault(cluster("a", Some("b1"))), &status(&["b1"])).unwrap(), "");
+    }
+
+    #[test]
+    fn an_isolated_cluster_loses_the_services_of_its_peers() {
+        let service = |name: &str, a, b| ServiceStatus {
+            namespace: "shop".to_owned(),
+            name: name.to_owned(),
+            backends: [("a".to_owned(), a), ("b".to_owned(), b)].into(),
+            ..ServiceStatus::default()
+        };
+        let services = vec![service("cart", 1, 1), service("vault", 1, 0), service("idle", 0, 0)];
+        let status = GetStatusResponse { cluster: "b".to_owned(), services, ..GetStatusResponse::default() };
+        assert_eq!(only_in_peers(&status), ["shop/vault"]);
     }
 
     #[test]

@@ -188,10 +188,10 @@ impl Run {
             let (service, from) = (self.load.service.as_str(), self.load.from.as_ref());
             let wish = Wish { fault, service, from, fault_id: &fault_id, force: self.consent.force };
             let plan = Plan::new(&self.contexts, wish).await?;
+            for danger in &plan.dangers {
+                eprintln!("{} {danger}", if self.consent.force { Mark::Warning } else { Mark::Bad });
+            }
             if !self.consent.force && !plan.dangers.is_empty() {
-                for danger in &plan.dangers {
-                    eprintln!("{} {danger}", Mark::Bad);
-                }
                 eprintln!("nothing has changed; use --force to start the drill nevertheless");
                 return Ok(ExitCode::from(REFUSED));
             }

@@ -114,6 +114,8 @@ fn refusals(user: &Playground) {
     user.run(&["drain", "a", "--service", "shop/cart"]);
     let (code, error) = run(&["--kill", "b", "--service", "shop/cart"]);
     assert!(code == 6 && error.contains("lose the last healthy backends of shop/cart"), "{error}");
+    let (code, text) = run(&["--delay", "b=10s", "--service", "shop/cart", "--force", "--dry-run"]);
+    assert!(code == 0 && text.contains("lose the last healthy backends of shop/cart"), "{text}");
     user.run(&["undrain", "a", "--service", "shop/cart"]);
     // Named by another file, these could be real clusters.
     let config = user.config();
