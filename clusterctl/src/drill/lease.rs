@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::{join_all, try_join_all};
 use landbridge_apiserver_api::faults::faults_client::FaultsClient;
 use landbridge_apiserver_api::faults::{
@@ -47,6 +47,13 @@ impl Injection {
         let response = timeout(CALL_TIMEOUT, self.client().inject(request)).await;
         let response = response.map_err(|_| anyhow!("cluster {} does not respond", self.cluster))?;
         Ok(response.map_err(|status| self.cluster.error(&status))?.into_inner())
+    }
+
+    /// Extends the lease. Fails if a node does not, unless it is one of `missing`.
+    async fn renew(&self, missing: &[MissingNode]) -> anyhow::Result<()> {
+        let mut response = self.inject(false).await?;
+        response.missing_nodes.retain(|node| missing.iter().all(|known| known.node != node.node));
+        self.missing(&response).first().map_or(Ok(()), |node| Err(anyhow!("{node}")))
     }
 
     /// Names the nodes that do not inject the fault, with the reason.
@@ -92,7 +99,9 @@ impl Lease {
                 Err(status) if status.code() == Code::Unimplemented => return Ok(()),
                 active => active.map_err(|status| cluster.error(&status))?.into_inner().faults,
             };
-            let Some(active) = active.first() else { return Ok(()) };
+            let is_own = |fault: &Fault| self.injections.iter().any(|own| own.fault.id == fault.id);
+            let mut others = active.iter().filter(|active| !active.fault.as_ref().is_some_and(is_own));
+            let Some(active) = others.next() else { return Ok(()) };
             let id = active.fault.as_ref().map(|fault| escaped(&fault.id)).unwrap_or_default();
             let left = humantime::format_duration(Duration::from_secs(
                 u64::from(active.remaining_millis).div_ceil(1000),
@@ -107,48 +116,52 @@ impl Lease {
     /// Injects the fault in all clusters. If one fails, removes it from the others.
     ///
     /// `on_all_nodes`: also fails if a node does not inject it. Its clients would notice nothing.
-    pub(super) async fn inject(&self, on_all_nodes: bool) -> anyhow::Result<()> {
-        let inject = async |injection: &Injection| -> anyhow::Result<()> {
-            let missing = injection.missing(&injection.inject(false).await?);
-            match missing.first() {
+    /// Returns these nodes, for each cluster.
+    pub(super) async fn inject(&self, on_all_nodes: bool) -> anyhow::Result<Vec<Vec<MissingNode>>> {
+        let inject = async |injection: &Injection| {
+            let response = injection.inject(false).await?;
+            match injection.missing(&response).first() {
                 Some(node) if on_all_nodes => Err(anyhow!("{node}")),
-                _ => Ok(()),
+                _ => Ok(response.missing_nodes),
             }
         };
-        let injected = join_all(self.injections.iter().map(inject)).await;
-        match injected.into_iter().find_map(Result::err) {
-            None => Ok(()),
-            Some(error) => {
-                // What remains ends with the lease.
-                drop(self.remove().await);
-                Err(error.context("cannot inject the fault"))
-            }
+        let injected: anyhow::Result<_> =
+            join_all(self.injections.iter().map(inject)).await.into_iter().collect();
+        if injected.is_err() {
+            // What remains ends with the lease.
+            drop(self.remove().await);
         }
+        injected.context("cannot inject the fault")
     }
 
-    /// Renews the lease. Returns the error after which the fault may have ended somewhere.
-    pub(super) async fn keep(&self) -> anyhow::Error {
-        let renew = async |injection: &Injection| -> Result<Infallible, anyhow::Error> {
-            let mut renewed = boot_time();
-            loop {
-                sleep(RENEWAL_INTERVAL).await;
-                let asked = boot_time();
-                // Another request would begin the fault again.
-                if asked.saturating_sub(renewed) > LEASE {
-                    bail!("the fault has ended with its lease, because this program was suspended");
-                }
-                let response = injection.inject(false).await;
-                let age = boot_time().saturating_sub(renewed);
-                match response {
-                    Ok(_) => renewed = asked,
-                    Err(error) if age + RENEWAL_INTERVAL + CALL_TIMEOUT > LEASE => {
-                        return Err(error.context("cannot renew the fault"));
+    /// Renews the lease. Returns the error after which the fault may have ended somewhere, or has to end.
+    ///
+    /// `missing` is the result of [`Self::inject`]. All other nodes have to keep the fault.
+    pub(super) async fn keep(&self, missing: &[Vec<MissingNode>]) -> anyhow::Error {
+        let renew =
+            async |(injection, missing): (&Injection, &Vec<MissingNode>)| -> anyhow::Result<Infallible> {
+                let mut renewed = boot_time();
+                loop {
+                    sleep(RENEWAL_INTERVAL).await;
+                    let asked = boot_time();
+                    // Another request would begin the fault again.
+                    if asked.saturating_sub(renewed) > LEASE {
+                        bail!("the fault has ended with its lease, because this program was suspended");
                     }
-                    Err(_) => {}
+                    let response = injection.renew(missing).await;
+                    let age = boot_time().saturating_sub(renewed);
+                    match response {
+                        Ok(()) => renewed = asked,
+                        Err(error) if age + RENEWAL_INTERVAL + CALL_TIMEOUT > LEASE => {
+                            return Err(error.context("cannot renew the fault"));
+                        }
+                        Err(_) => {}
+                    }
                 }
-            }
-        };
-        match try_join_all(self.injections.iter().map(renew)).await {
+            };
+        // Two drills that start together both pass the check before their faults.
+        let renewals = try_join_all(self.injections.iter().zip(missing).map(renew));
+        match tokio::try_join!(self.check_other_drills(), renewals) {
             Err(error) => error,
             Ok(_) => anyhow!("no cluster injects the fault"),
         }

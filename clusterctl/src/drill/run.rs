@@ -18,7 +18,7 @@ use landbridge_output::{Format, Mark, eprintln, escaped, print_line};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::fault::{FaultArgs, Percent, Place};
+use super::fault::{DrillFault, FaultArgs, Percent, Place};
 use super::history::Folder;
 use super::lease::LEASE;
 use super::load::Load;
@@ -35,7 +35,9 @@ const INTERRUPTED: u8 = 130;
 /// All calls are kept in memory.
 const MAX_CALLS: u64 = 1_000_000;
 /// Time for clusters to inject and remove the fault.
-const MARGIN: Duration = Duration::from_secs(20);
+const MARGIN: Duration = Duration::from_secs(25);
+/// The baseline takes up to this much longer if no call has reached the cluster yet. It may just return from another drill.
+const LONGER_BASELINE: Duration = Duration::from_secs(5);
 
 /// Cause a fault on purpose, and measure what clients notice
 ///
@@ -128,7 +130,7 @@ struct Consent {
     /// Do not ask. Drills on the clusters of `demo up` never ask
     #[arg(short, long)]
     yes: bool,
-    /// Start also if services lose their last healthy backends, or some nodes cannot inject the fault
+    /// Start also if services lose their last healthy backends, some nodes cannot inject the fault, or no call goes to its cluster
     #[arg(long)]
     force: bool,
 }
@@ -249,6 +251,7 @@ impl Run {
             phases: Phases::default(),
             budget: self.budget(),
             keep_going: self.keep_going,
+            force: self.consent.force,
             avoided,
             errors: 0,
         };
@@ -334,6 +337,7 @@ struct Running {
     phases: Phases,
     budget: Budget,
     keep_going: bool,
+    force: bool,
     /// The cluster whose backends clients should avoid.
     avoided: Option<String>,
     /// In this phase and the former ones since the start of the fault.
@@ -344,7 +348,7 @@ impl Running {
     /// Runs all phases. Returns why the drill has ended early.
     async fn phases(&mut self, plan: &Plan, times: &LoadArgs) -> Option<Stop> {
         self.tell("calls without a fault");
-        let mut stop = self.watch(self.load.start + *times.baseline).await;
+        let mut stop = self.baseline(plan, times).await;
         if stop.is_none() {
             // Another drill may have started since the first check.
             stop = plan.lease.check_other_drills().await.err().map(Stop::Failed);
@@ -354,12 +358,12 @@ impl Running {
             self.phases.fault_on = Some(self.load.start.elapsed());
             // With dangers, the user has accepted nodes without the fault.
             stop = match plan.lease.inject(plan.dangers.is_empty()).await {
-                Ok(()) => {
+                Ok(missing) => {
                     self.tell("fault on");
                     let end = Instant::now() + *times.duration;
                     tokio::select! {
                         stop = self.watch(end) => stop,
-                        error = plan.lease.keep() => Some(Stop::Failed(error)),
+                        error = plan.lease.keep(&missing) => Some(Stop::Failed(error)),
                     }
                 }
                 Err(error) => Some(Stop::Failed(error)),
@@ -377,6 +381,27 @@ impl Running {
             let _ = timeout(*times.timeout, async { while self.load.read().await.is_ok() {} }).await;
         }
         stop
+    }
+
+    /// Measures without the fault. Stops the drill if no call goes to the cluster with the fault: it would prove nothing.
+    async fn baseline(&mut self, plan: &Plan, times: &LoadArgs) -> Option<Stop> {
+        let cluster = plan.fault.cluster(&plan.source.name);
+        let needs_calls = !self.force && !matches!(plan.fault, DrillFault::StoreLeader { .. });
+        let mut end = self.load.start + *times.baseline;
+        let latest = end + LONGER_BASELINE;
+        while end <= latest {
+            let stop = self.watch(end).await;
+            if stop.is_some() || !needs_calls || self.load.calls.iter().any(|call| *call.cluster == *cluster)
+            {
+                return stop;
+            }
+            end += LONGER_BASELINE / 10;
+        }
+        Some(Stop::Failed(anyhow::anyhow!(
+            "no call went to cluster {}, so the fault would prove nothing; `clusterctl status` shows drains and weights, and --force \
+             starts the drill nevertheless",
+            escaped(cluster)
+        )))
     }
 
     /// Ends the fault. A second Ctrl-C leaves this to its lease.
