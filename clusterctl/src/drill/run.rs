@@ -181,6 +181,11 @@ impl Run {
         self.load.check()
     }
 
+    /// The fault and the service, as text.
+    pub(super) fn subject(&self) -> anyhow::Result<String> {
+        Ok(format!("{}, {}", self.fault.fault(self.one_way)?, self.load.service))
+    }
+
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         self.check()?;
         let fault = self.fault.fault(self.one_way)?;

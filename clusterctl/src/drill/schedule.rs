@@ -5,16 +5,23 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, FromArgMatches};
+use flate2::Crc;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, JobSpec, JobTemplateSpec};
 use k8s_openapi::api::core::v1::{
-    Container, EnvVar, PodSpec, PodTemplateSpec, SecretVolumeSource, Volume, VolumeMount,
+    Container, EmptyDirVolumeSource, EnvVar, PersistentVolumeClaimVolumeSource, PodSpec, PodTemplateSpec,
+    SecretVolumeSource, Volume, VolumeMount,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use landbridge_output::{Mark, print_line};
 
 use super::run::Run;
 
-const NAME: &str = "landbridge-drill";
+/// Longest name of a CronJob (Kubernetes, "CronJob").
+const MAX_NAME_LEN: usize = 52;
+/// A drill that has missed its time by more than this is left out. It must not surprise anyone hours later.
+const STARTING_DEADLINE_SECONDS: i64 = 300;
+/// Folder of the reports in the CronJob's container.
+const REPORTS: &str = "/reports";
 /// Secret with the kubeconfig and `clusterctl.yaml`.
 const SECRET: &str = "landbridge-drill";
 /// Folder of the configuration of all programs. `clusterctl` has its own one in there.
@@ -32,6 +39,12 @@ pub(super) struct Schedule {
     /// Print a systemd timer with this calendar event (systemd.time(7))
     #[arg(long, value_name = "EVENT")]
     calendar: Option<String>,
+    /// Name of the CronJob or the units [default: `landbridge-drill-` and a checksum of the fault and the service]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Keep the reports of the CronJob in this persistent volume claim [default: only in the log of each job]
+    #[arg(long, value_name = "NAME", conflicts_with = "calendar")]
+    volume_claim: Option<String>,
     /// Image of the CronJob, with clusterctl
     #[arg(long, default_value = concat!("localhost/landbridge:", env!("CARGO_PKG_VERSION")), value_name = "IMAGE")]
     image: String,
@@ -50,15 +63,14 @@ Examples:
   clusterctl drill schedule --cron '0 3 * * 1' -- --kill b --service shop/cart --max-errors 0.1% | kubectl apply -f -
 
   # The same with systemd
-  clusterctl drill schedule --calendar 'Mon 03:00' --into /etc/systemd/system -- --kill b --service shop/cart
-  systemctl enable --now landbridge-drill.timer";
+  clusterctl drill schedule --calendar 'Mon 03:00' --name cart-drill --into /etc/systemd/system -- --kill b --service shop/cart
+  systemctl enable --now cart-drill.timer";
 
 /// A file with its name.
 type NamedFile = (String, String);
 
 impl Schedule {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        self.check_drill()?;
         let files = match (&self.cron, &self.calendar) {
             (Some(schedule), _) => vec![self.cron_job(schedule)?],
             (None, Some(event)) => self.units(event)?.into(),
@@ -81,20 +93,34 @@ impl Schedule {
         Ok(())
     }
 
+    /// Each drill has its own name, so that it does not replace another one.
+    fn name(&self) -> anyhow::Result<String> {
+        let mut checksum = Crc::new();
+        checksum.update(self.check_drill()?.subject()?.as_bytes());
+        let name = self.name.clone().unwrap_or_else(|| format!("landbridge-drill-{:08x}", checksum.sum()));
+        let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        if !(1..=MAX_NAME_LEN).contains(&name.len()) || !name.bytes().all(is_valid) {
+            bail!("--name {name:?}: use at most {MAX_NAME_LEN} lower-case letters, digits and \"-\"");
+        }
+        Ok(name)
+    }
+
     /// Finds wrong flags now, and not when the drill starts.
-    fn check_drill(&self) -> anyhow::Result<()> {
+    fn check_drill(&self) -> anyhow::Result<Run> {
         let command = Run::augment_args(clap::Command::new("clusterctl drill run"));
         // With the flags of this program, which must not be there twice.
         let args = self.command();
         let args = std::iter::once("clusterctl drill run").chain(args.iter().skip(3).map(String::as_str));
         let matches = command.try_get_matches_from(args);
         let matches = matches.map_err(|error| anyhow::anyhow!("the flags after `--`: {error}"))?;
-        Run::from_arg_matches(&matches)?.check()
+        let run = Run::from_arg_matches(&matches)?;
+        run.check()?;
+        Ok(run)
     }
 
     fn command(&self) -> Vec<String> {
         let more: &[&str] = if self.cron.is_some() {
-            &["--reports", "/tmp", "--output", "json"]
+            &["--reports", REPORTS, "--output", "json"]
         } else {
             &["--reports", "/var/lib/landbridge/drills"]
         };
@@ -106,6 +132,7 @@ impl Schedule {
         if schedule.split_whitespace().count() != 5 && !schedule.starts_with('@') {
             bail!("--cron {schedule:?} needs five fields, such as '0 3 * * 1' for Monday at 3:00");
         }
+        let name = self.name()?;
         let folder = format!("{CONFIG_HOME}/landbridge");
         let variable = |name: &str, value: String| EnvVar {
             name: name.to_owned(),
@@ -121,7 +148,7 @@ impl Schedule {
                 variable("XDG_CONFIG_HOME", CONFIG_HOME.to_owned()),
                 variable("HOME", "/tmp".to_owned()),
             ]),
-            volume_mounts: Some(vec![mount("config", &folder, true), mount("reports", "/tmp", false)]),
+            volume_mounts: Some(vec![mount("config", &folder, true), mount("reports", REPORTS, false)]),
             ..Container::default()
         };
         let volumes = vec![
@@ -135,7 +162,11 @@ impl Schedule {
             },
             Volume {
                 name: "reports".to_owned(),
-                empty_dir: Some(k8s_openapi::api::core::v1::EmptyDirVolumeSource::default()),
+                empty_dir: self.volume_claim.is_none().then(EmptyDirVolumeSource::default),
+                persistent_volume_claim: self
+                    .volume_claim
+                    .clone()
+                    .map(|claim_name| PersistentVolumeClaimVolumeSource { claim_name, read_only: None }),
                 ..Volume::default()
             },
         ];
@@ -152,17 +183,18 @@ impl Schedule {
             ..JobSpec::default()
         };
         let cron_job = CronJob {
-            metadata: ObjectMeta { name: Some(NAME.to_owned()), ..ObjectMeta::default() },
+            metadata: ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() },
             spec: Some(CronJobSpec {
                 schedule: schedule.to_owned(),
                 concurrency_policy: Some("Forbid".to_owned()),
+                starting_deadline_seconds: Some(STARTING_DEADLINE_SECONDS),
                 job_template: JobTemplateSpec { metadata: None, spec: Some(job) },
                 ..CronJobSpec::default()
             }),
             status: None,
         };
         let text = serde_saphyr::to_string(&cron_job).context("cannot write the CronJob as YAML")?;
-        Ok((format!("{NAME}.yaml"), text))
+        Ok((format!("{name}.yaml"), text))
     }
 
     fn units(&self, event: &str) -> anyhow::Result<[NamedFile; 2]> {
@@ -181,7 +213,8 @@ impl Schedule {
             "[Unit]\nDescription=Repeats a Landbridge drill\n\n[Timer]\nOnCalendar={event}\n\n\
              [Install]\nWantedBy=timers.target\n"
         );
-        Ok([(format!("{NAME}.service"), service), (format!("{NAME}.timer"), timer)])
+        let name = self.name()?;
+        Ok([(format!("{name}.service"), service), (format!("{name}.timer"), timer)])
     }
 }
 
@@ -227,17 +260,28 @@ mod tests {
 
     #[test]
     fn a_cron_job_runs_the_drill() {
-        let schedule = schedule(&["--cron", "0 3 * * 1"]);
+        let schedule = schedule(&["--cron", "0 3 * * 1", "--volume-claim", "drills"]);
         schedule.check_drill().unwrap();
         let (_, text) = schedule.cron_job("0 3 * * 1").unwrap();
         let cron_job: CronJob = serde_saphyr::from_str(&text).unwrap();
         let spec = cron_job.spec.unwrap();
         assert_eq!(spec.schedule, "0 3 * * 1");
         let pod = spec.job_template.spec.unwrap().template.spec.unwrap();
+        assert_eq!(pod.volumes.unwrap()[1].persistent_volume_claim.as_ref().unwrap().claim_name, "drills");
         let command = pod.containers[0].command.clone().unwrap();
         assert_eq!(command[..4], ["clusterctl", "drill", "run", "--yes"]);
         assert_eq!(command[8..], ["--kill", "b", "--service", "shop/cart", "--max-errors", "0.1%"]);
         assert!(schedule.cron_job("Monday").unwrap_err().to_string().contains("five fields"));
+    }
+
+    #[test]
+    fn another_fault_has_another_name() {
+        let mut other = schedule(&["--cron", "@daily"]);
+        let name = other.name().unwrap();
+        assert_eq!(schedule(&["--cron", "@weekly"]).name().unwrap(), name);
+        other.drill[1] = "c".to_owned();
+        assert_ne!(other.name().unwrap(), name);
+        assert!(schedule(&["--cron", "@daily", "--name", "../x"]).name().is_err());
     }
 
     #[test]
@@ -253,7 +297,7 @@ mod tests {
             return;
         }
         let folder = tempfile::tempdir().unwrap();
-        let mut schedule = schedule(&["--calendar", "Mon 03:00"]);
+        let mut schedule = schedule(&["--calendar", "Mon 03:00", "--name", "landbridge-drill"]);
         schedule.drill.extend(["--http", "/a b$c"].map(str::to_owned));
         for (name, text) in schedule.units("Mon 03:00").unwrap() {
             // The program need not be installed.
