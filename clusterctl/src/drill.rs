@@ -20,12 +20,14 @@ mod schedule;
 
 use std::env;
 use std::process::ExitCode;
+use std::thread::sleep;
 
 use clap::{Args, Subcommand};
-use landbridge_output::{Format, Listing, Mark, eprintln, escaped, print_line};
+use landbridge_output::{Format, Listing, Mark, clear_screen, eprintln, escaped, print_line};
 
 use self::history::Folder;
 use self::report::{Report, percent_text, seconds};
+use crate::reading::WATCH_INTERVAL;
 
 /// Rehearse failures of clusters, nodes, links and services
 #[derive(Args, Debug)]
@@ -58,6 +60,9 @@ struct List {
     /// Output format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     output: Format,
+    /// Print again when there is a new report, until Ctrl-C
+    #[arg(short, long)]
+    watch: bool,
 }
 
 /// Show the report of a former drill
@@ -87,16 +92,33 @@ impl Drill {
 
 impl List {
     fn run(&self) -> anyhow::Result<()> {
-        let (reports, unreadable) = self.folder.all()?;
+        let mut printed = None;
+        loop {
+            let found = self.folder.all()?;
+            if printed.as_ref() != Some(&found) {
+                if self.watch {
+                    clear_screen()?;
+                }
+                self.print(&found.0, &found.1)?;
+                printed = Some(found);
+            }
+            if !self.watch {
+                return Ok(());
+            }
+            sleep(WATCH_INTERVAL);
+        }
+    }
+
+    fn print(&self, reports: &[Report], unreadable: &[String]) -> anyhow::Result<()> {
         let mut list = Listing::new(
             "DrillReportList",
             &["ID", "RESULT", "FAULT", "SERVICE", "ERRORS", "DETECTED", "RECOVERED"],
             &["STARTED", "FROM"],
         );
-        for report in &reports {
+        for report in reports {
             list.push(escaped(&report.id), report, cells(report))?;
         }
-        for error in &unreadable {
+        for error in unreadable {
             eprintln!("{} {}", Mark::Warning, escaped(error));
         }
         if list.is_empty() && self.output.is_for_people() {

@@ -33,9 +33,9 @@ mod traffic;
 mod ui;
 mod why;
 
-use std::env;
 use std::path::Path;
 use std::process::ExitCode;
+use std::{env, fmt};
 
 use anyhow::Context as _;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -77,6 +77,7 @@ Exit codes:
   1  failure
   2  wrong usage
   3  the command found problems
+  4  --wait took longer than --timeout
   5  some clusters did not respond
   6  refused, because it would harm a service";
 
@@ -118,10 +119,22 @@ enum Command {
 
 /// Exit code: the command worked and found problems.
 const PROBLEMS: u8 = 3;
+/// Exit code after a [`TimedOut`].
+const TIMED_OUT: u8 = 4;
 /// Exit code: some clusters did not respond.
 const PARTIAL: u8 = 5;
 /// Exit code: the command would harm a service, and needs `--force`.
 const REFUSED: u8 = 6;
+
+/// The error of a command whose `--wait` has taken longer than its `--timeout`.
+#[derive(Debug)]
+struct TimedOut;
+
+impl fmt::Display for TimedOut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("not ready in time")
+    }
+}
 
 /// The runtime of commands that call clusters. One thread is enough, because they only wait.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
@@ -138,7 +151,7 @@ fn main() -> ExitCode {
             // Errors contain text from clusters and programs.
             eprintln!("{}: {}", Tone::Bad.paint("error"), escaped_lines(&format!("{error:#}")));
         }
-        ExitCode::FAILURE
+        if error.is::<TimedOut>() { ExitCode::from(TIMED_OUT) } else { ExitCode::FAILURE }
     })
 }
 

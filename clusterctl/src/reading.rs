@@ -22,7 +22,7 @@ use crate::traffic::{missing, recent};
 use crate::{PARTIAL, PROBLEMS, runtime};
 
 /// Time between two looks with `--watch`.
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request without the details of nodes and services, for commands that do not show them.
 pub(crate) const SUMMARY: GetStatusRequest = GetStatusRequest { without_paths: true, without_services: true };

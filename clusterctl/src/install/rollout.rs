@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::bail;
+use anyhow::anyhow;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, ListParams};
@@ -72,11 +72,12 @@ pub(super) async fn wait_for(
             let pods = Api::<Pod>::namespaced(client.clone(), namespace).list(&ListParams::default()).await;
             let reasons: Vec<_> =
                 pods.map_err(api_error)?.iter().filter_map(reason).take(SHOWN_PODS).collect();
-            bail!(
-                "not ready in time: {missing}\n{}see the logs: kubectl logs --namespace {namespace} --selector \
+            let details = anyhow!(
+                "{missing}\n{}see the logs: kubectl logs --namespace {namespace} --selector \
                  app.kubernetes.io/part-of=landbridge --prefix",
                 reasons.concat()
             );
+            return Err(details.context(crate::TimedOut));
         }
         printed = Some(missing);
         sleep(POLL_INTERVAL).await;
