@@ -4,12 +4,12 @@
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Child, Command, Output};
 
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{LabName, remove, traces, wait_until};
 use regex::Regex;
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 
 use crate::CLUSTERCTL;
 
@@ -22,6 +22,26 @@ pub(crate) struct Playground {
 impl Drop for Playground {
     fn drop(&mut self) {
         let _ = remove(&self.lab);
+    }
+}
+
+/// A running command. It is killed when this is dropped.
+pub(crate) struct Background {
+    pub(crate) process: Child,
+    output: NamedTempFile,
+}
+
+impl Background {
+    /// What it has printed so far.
+    pub(crate) fn output(&self) -> String {
+        String::from_utf8_lossy(&std::fs::read(self.output.path()).unwrap()).into_owned()
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }
 
@@ -51,6 +71,13 @@ impl Playground {
         (status.code().unwrap(), text)
     }
 
+    /// Starts a command in the background.
+    pub(crate) fn start(&self, args: &[&str]) -> Background {
+        let output = NamedTempFile::new_in(self.home.path()).unwrap();
+        let file = || output.as_file().try_clone().unwrap();
+        Background { process: self.command(args).stdout(file()).stderr(file()).spawn().unwrap(), output }
+    }
+
     /// Runs a command, and compares its output and exit code.
     fn expect(&self, args: &[&str], code: i32, expected: &str) {
         let (actual_code, text) = self.run(args);
@@ -60,7 +87,7 @@ impl Playground {
     }
 
     /// Sends a signal to a program on a node.
-    fn signal(&self, signal: &str, program: &str, node: &str) {
+    pub(crate) fn signal(&self, signal: &str, program: &str, node: &str) {
         let pattern = format!("{program} .*/{}/hosts/{node}/", self.lab);
         let found = Command::new("pgrep").args(["-f", &pattern]).output().unwrap();
         let process = String::from_utf8(found.stdout).unwrap();
@@ -129,6 +156,11 @@ fn the_first_minutes() {
         "{text}"
     );
 
+    user.expect(&["peers", "-o", "name"], 0, "a/b\nb/a");
+    shell_completes_names(&user);
+    weights_are_measured(&user);
+    a_cluster_dies(&user);
+
     // An agent that ends is a problem with a next step.
     user.signal("-KILL", "landbridge-agent", "a2");
     wait_until("the problem to be reported", || user.run(&["status"]).0 == 3);
@@ -136,11 +168,89 @@ fn the_first_minutes() {
     let (code, text) = user.run(&["check", "a"]);
     assert!(code == 3 && text.contains("✗ M0302 all agents report"), "{text}");
 
+    let (code, text) = user.run(&["explain", "M0302"]);
+    assert!(code == 0 && text.starts_with("M0302") && text.contains("all agents report\n\n"), "{text}");
+
     // A cluster that does not respond is named, and the others are shown.
     user.signal("-STOP", "landbridge-apiserver", "b1");
     let (code, text) = user.run(&["services", "--timeout", "1s"]);
     assert!(code == 5 && text.contains("cluster b did not respond within 1s"), "{text}");
     assert!(text.contains("a 2/2, b 2"), "{text}");
+    let (code, text) = user.run(&["drain", "b", "--from", "a", "--force", "--timeout", "1m"]);
+    assert!(code == 0 && text.contains("no new connections from cluster a"), "{text}");
+    a_report_has_the_clusters_that_respond(&user);
+}
+
+fn shell_completes_names(user: &Playground) {
+    let complete = |args: &[&str]| {
+        let output = user.command(args).arg0("kubectl_complete-landbridge").output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert!(complete(&["drain", ""]).starts_with("a\nb\n"));
+    wait_until("the names of services", || complete(&["services", "weight", "shop/c"]) == "shop/cart\n:4\n");
+    let mut fish = user.command(&["--", "clusterctl", "explain", "M0302"]);
+    assert!(fish.env("COMPLETE", "fish").output().unwrap().stdout.starts_with(b"M0302"));
+}
+
+fn weights_are_measured(user: &Playground) {
+    let mut watch =
+        user.start(&["services", "weight", "shop/cart", "a=100", "b=0", "--watch", "--timeout", "1m"]);
+    let status = wait_until("connections to follow the weights", || {
+        user.run(&["demo", "requests", "--count=20"]);
+        watch.process.try_wait().unwrap()
+    });
+    let text = watch.output();
+    let last = text.lines().last().unwrap_or_default();
+    assert!(
+        status.success() && last.starts_with('✓') && last.contains("connections within the last"),
+        "{text}"
+    );
+    user.expect(&["demo", "requests"], 0, REQUESTS_OF_DRAINED);
+    assert_eq!(user.run(&["services", "weight", "shop/cart", "--reset", "--timeout", "1m"]).0, 0);
+}
+
+fn a_cluster_dies(user: &Playground) {
+    let events = user.start(&["events", "a"]);
+    let wait_for = |start: &str| {
+        wait_until(start, || {
+            let text = events.output();
+            text.lines()
+                .any(|line| line.contains(start) && line.contains("cluster b"))
+                .then_some(())
+                .ok_or(text)
+        });
+    };
+    assert_eq!(user.run(&["demo", "link", "b", "--cut"]).0, 0);
+    wait_for("✗ a: ");
+    wait_until("the backends of b to be unhealthy", || user.run(&["services", "a"]).1.contains("a 2/2, b 0"));
+    let (code, text) = user.run(&["services", "--at-risk", "a"]);
+    assert!(code == 3 && text.contains("cluster a, node a/a2"), "{text}");
+    let (code, text) = user.run(&["drain", "a", "--dry-run"]);
+    assert!(code == 6 && text.contains("shop/cart, shop/db"), "{text}");
+    assert_eq!(user.run(&["demo", "link", "b", "--clear"]).0, 0);
+    wait_for("✓ a: over: ");
+    wait_until("all problems to end", || user.run(&["status"]).0 == 0);
+}
+
+fn a_report_has_the_clusters_that_respond(user: &Playground) {
+    let path = user.home.path().join("report.tar.gz");
+    let (code, text) = user.run(&["report", "-o", path.to_str().unwrap()]);
+    assert!(code == 5 && text.contains("cluster b did not respond"), "{text}");
+    let content = Command::new("tar").arg("-xzOf").arg(&path).output().unwrap().stdout;
+    let content = String::from_utf8(content).unwrap();
+    assert!(content.contains("M0302") && content.contains("\"cluster\": \"a\""), "{content}");
+    assert!(!content.contains("172.30.") && !content.contains("BEGIN"), "{content}");
+}
+
+#[test]
+fn kubectl_and_the_manual_know_the_commands() {
+    let help =
+        Command::new(CLUSTERCTL).arg0("kubectl-landbridge").args(["drain", "--help"]).output().unwrap();
+    assert!(String::from_utf8(help.stdout).unwrap().contains("Usage: kubectl landbridge drain"));
+    let folder = tempfile::tempdir().unwrap();
+    crate::succeed(&["man-pages", folder.path().to_str().unwrap()]);
+    let page = std::fs::read_to_string(folder.path().join("clusterctl-drill-run.1")).unwrap();
+    assert!(page.contains("Exit codes"), "{page}");
 }
 
 const UNCONNECTED: &str = "
