@@ -26,15 +26,17 @@ enum Fault {
     StoreIsLost,
     AgentsRestart,
     CaIsReplaced,
+    LeaderIsIsolated,
 }
 
-const FAULTS: [Fault; 6] = [
+const FAULTS: [Fault; 7] = [
     Fault::ReplicaIsKilled,
     Fault::DiskIsReplaced,
     Fault::AllReplicasRestart,
     Fault::StoreIsLost,
     Fault::AgentsRestart,
     Fault::CaIsReplaced,
+    Fault::LeaderIsIsolated,
 ];
 
 #[test]
@@ -110,6 +112,17 @@ fn inject(mesh: &mut Mesh, fault: Fault, node: &str, loads: &[Load]) {
         Fault::AgentsRestart => {
             mesh.a.restart_agent(0).unwrap();
             mesh.b.restart_agent(1).unwrap();
+        }
+        Fault::LeaderIsIsolated => {
+            let drill = "drill run --store-leader a --service shop/web --rate 20 --timeout 2s --baseline 1s --duration 3s \
+                         --recovery 0s --max-errors 100% --yes --reports";
+            let args: Vec<_> = drill.split(' ').collect();
+            // A drill refuses to start until all replicas and agents respond.
+            wait_until("a drill to pass", || {
+                let output =
+                    mesh.clusterctl(&args).unwrap().arg(mesh.lab.data().join("drills")).output().unwrap();
+                output.status.success().then_some(()).ok_or(output)
+            });
         }
         Fault::CaIsReplaced => {
             let replaced = mesh.clusterctl(&["replace-ca", "a"]).unwrap().output().unwrap();

@@ -1,25 +1,32 @@
 //! `clusterctl drill` with the clusters of `demo up`.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::wait_until;
 use serde_json::Value;
 
-use crate::journeys::Playground;
+use crate::journeys::{Background, Playground};
 
 const KILL: [&str; 7] = ["drill", "run", "--kill", "b", "--service", "shop/cart", "--baseline=1s"];
 
 /// Starts a long drill, and waits for its fault.
-fn start(user: &Playground) -> Child {
-    let mut command =
-        user.command(&[&KILL[..], &["--duration=5m", "--rate=50", "--max-errors=100%"]].concat());
-    let mut drill = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    let mut lines = BufReader::new(drill.stdout.take().unwrap()).lines().map(Result::unwrap);
-    assert!(lines.any(|line| line.contains("fault on")), "the drill has ended");
-    // Keeps the pipe open until the drill has ended.
-    std::thread::spawn(move || lines.for_each(drop));
+fn start(user: &Playground, fault: &[&str]) -> Background {
+    wait_until("cluster b to answer", || answering(user).contains("by b"));
+    let long = [
+        "drill",
+        "run",
+        "--service=shop/cart",
+        "--baseline=1s",
+        "--duration=5m",
+        "--rate=50",
+        "--max-errors=100%",
+    ];
+    let mut drill = user.start(&[&long[..], fault].concat());
+    wait_until("the fault", || {
+        assert!(drill.process.try_wait().unwrap().is_none(), "{}", drill.output());
+        drill.output().contains("fault on")
+    });
     drill
 }
 
@@ -48,21 +55,62 @@ fn a_drill_measures_a_failover_and_always_ends_its_fault() {
     refusals(&user);
     a_failover_is_measured(&user);
 
+    each_fault_reaches_the_packets(&user);
+
     // Ctrl-C ends the fault at once.
-    let mut drill = start(&user);
+    let mut drill = start(&user, &["--kill=b"]);
     assert!(!is_over(&user));
-    let id = drill.id().to_string();
+    let id = drill.process.id().to_string();
     assert!(Command::new("kill").args(["-INT", &id]).status().unwrap().success());
-    assert_eq!(drill.wait().unwrap().code(), Some(130));
+    assert_eq!(drill.process.wait().unwrap().code(), Some(130));
     assert!(is_over(&user));
 
     // If the program dies, its lease ends the fault.
-    let mut drill = start(&user);
-    drill.kill().unwrap();
-    drill.wait().unwrap();
+    drop(start(&user, &["--kill=b"]));
     assert!(!is_over(&user));
     wait_until("the lease to end", || is_over(&user));
-    wait_until("cluster b to answer again", || answering(&user).contains("by b"));
+
+    // If an agent dies, its node no longer has the fault.
+    let mut drill = start(&user, &["--delay=b=10ms", "--from=a/a1"]);
+    user.signal("-KILL", "landbridge-agent", "a2");
+    let status = wait_until("the drill to end", || drill.process.try_wait().unwrap());
+    let text = drill.output();
+    assert!(status.code() == Some(1) && text.contains("cannot renew the fault: a/a2"), "{text}");
+}
+
+fn each_fault_reaches_the_packets(user: &Playground) {
+    // The calls only open connections, so a delay is in their time once.
+    let (slow, timeout, refused) =
+        (("/latency/maxMicros", 200_000), ("/causes/timeout", 1), ("/causes/refused", 1));
+    for (fault, (field, minimum)) in [
+        (&["--delay=a:b=200ms"][..], slow),
+        (&["--slow-backends=b=200ms"], slow),
+        (&["--refuse-backends=b"], refused),
+        (&["--loss=b=10%"], timeout),
+        (&["--kill=b/b2", "--from=a"], timeout),
+        (&["--cut=a:b"], timeout),
+        (&["--cut=b:a", "--one-way", "--from=a"], timeout),
+    ] {
+        let short = [
+            "--baseline=1s",
+            "--duration=1s",
+            "--recovery=0s",
+            "--timeout=500ms",
+            "--rate=100",
+            "--keep-going",
+        ];
+        let args =
+            [&["drill", "run", "--service=shop/cart", "--max-errors=0%", "-o", "json"][..], &short, fault]
+                .concat();
+        // Another attempt is needed while the nodes still avoid the backends of the drill before.
+        wait_until(&format!("{fault:?} to have its effect"), || {
+            let output = user.command(&args).output().unwrap();
+            let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            let found = report["phases"][1].pointer(field).and_then(Value::as_u64);
+            let has_effect = found >= Some(minimum) && matches!(output.status.code(), Some(0 | 3));
+            has_effect.then_some(()).ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
+        });
+    }
 }
 
 fn a_failover_is_measured(user: &Playground) {
@@ -93,6 +141,7 @@ fn a_failover_is_measured(user: &Playground) {
     assert!(code == 0 && compared.contains("time to recover"), "{compared}");
 
     // Without any errors allowed, the fault ends early.
+    wait_until("cluster b to answer again", || answering(user).contains("by b"));
     let (code, text) = user.run(&[&KILL[..], &["--recovery=1s", "--max-errors=0%"]].concat());
     assert!(code == 3 && text.contains("too many errors") && text.contains("--keep-going"), "{text}");
     wait_until("cluster b to answer again", || answering(user).contains("by b"));
@@ -117,6 +166,25 @@ fn refusals(user: &Playground) {
     let (code, text) = run(&["--delay", "b=10s", "--service", "shop/cart", "--force", "--dry-run"]);
     assert!(code == 0 && text.contains("lose the last healthy backends of shop/cart"), "{text}");
     user.run(&["undrain", "a", "--service", "shop/cart"]);
+    // Without calls to cluster b, its loss proves nothing.
+    user.run(&["drain", "b", "--service", "shop/cart", "--force"]);
+    let backends = |node| user.run(&["bpf", "services", "list", node, "shop/cart"]).1;
+    wait_until("cluster b to be drained", || {
+        ["a/a1", "a/a2"]
+            .map(backends)
+            .iter()
+            .all(|text| text.contains("a/shop/") && !text.contains("b/shop/"))
+    });
+    let reports = user.home.path().join("nothing");
+    let (code, error) = user.run(
+        &[&KILL[..], &["--rate=20", "--max-errors=100%", "--reports", reports.to_str().unwrap()]].concat(),
+    );
+    assert!(
+        code == 1 && error.contains("no call went to cluster b") && !error.contains("fault on"),
+        "{error}"
+    );
+    user.run(&["undrain", "b", "--service", "shop/cart"]);
+    wait_until("cluster b to answer again", || answering(user).contains("by b"));
     // Named by another file, these could be real clusters.
     let config = user.config();
     let named = ["--config", config.to_str().unwrap(), "--kill", "b", "--service", "shop/cart"];
