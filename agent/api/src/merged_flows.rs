@@ -8,7 +8,8 @@
 //!
 //! - At most one response of each server is in memory, and up to [`MAX_NEWEST`] for a client that wants a number. When the
 //!   client does not read, the servers wait.
-//! - A client that follows waits for a quiet server for up to [`FOLLOW_PATIENCE`]. Servers that fail are asked again.
+//! - A client that follows waits for a quiet server until [`FOLLOW_PATIENCE`] after its last flow has arrived. So the
+//!   waits for several servers overlap. Servers that fail are asked again.
 
 mod time_order;
 
@@ -16,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, FuturesUnordered, Stream, StreamExt};
 use prost::Message;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -38,7 +39,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The same for servers that continue with new flows.
 const FOLLOW_PATIENCE: Duration = Duration::from_millis(500);
-/// The same for the first response of such a server.
+/// The shortest wait for such a server while it sends flows from before the request. Flow control may have stopped it.
+const HISTORY_PATIENCE: Duration = Duration::from_millis(50);
+/// The wait for the first response of such a server.
 const FIRST_PATIENCE: Duration = Duration::from_secs(2);
 /// Time between two looks for new servers and those that failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -111,6 +114,9 @@ struct Known {
 struct Head {
     flow: GetFlowsResponse,
     stream: Streaming<GetFlowsResponse>,
+    /// The time by which it is sorted.
+    place: SystemTime,
+    arrived_at: Instant,
 }
 
 enum Event {
@@ -158,10 +164,15 @@ impl MergedFlows {
             if self.remaining == 0 {
                 return None;
             }
+            if Instant::now() >= self.retry_at {
+                self.retry_at = Instant::now() + RETRY_INTERVAL;
+                if self.request.follow {
+                    self.open_missing(false);
+                }
+            }
             let wait_until = match self.order.next(Instant::now()) {
-                Next::Item(server, Head { flow, stream }) => {
-                    self.read(server, stream);
-                    self.accept(flow);
+                Next::Item(server, head) => {
+                    self.advance(server, head);
                     continue;
                 }
                 Next::Wait(until) => until.min(self.retry_at),
@@ -174,14 +185,8 @@ impl MergedFlows {
             };
             tokio::select! {
                 biased;
-                Some(event) = self.events.next() => self.handle(event),
+                Some(event) = self.events.next() => self.handle(event, Instant::now()),
                 () = sleep_until(wait_until) => {}
-            }
-            if Instant::now() >= self.retry_at {
-                self.retry_at = Instant::now() + RETRY_INTERVAL;
-                if self.request.follow {
-                    self.open_missing(false);
-                }
             }
         }
     }
@@ -217,13 +222,27 @@ impl MergedFlows {
         }
     }
 
-    fn read(&mut self, server: Server, stream: Streaming<GetFlowsResponse>) {
-        let patience = if self.request.follow { FOLLOW_PATIENCE } else { PATIENCE };
-        let expected = self.order.expect(server, Instant::now() + patience);
-        self.events.push(Box::pin(receive(expected, stream)));
+    /// Accepts the oldest flow, and reads the next response of its server.
+    fn advance(&mut self, server: Server, Head { flow, mut stream, place, arrived_at }: Head) {
+        self.accept(flow, place);
+        let until = match (self.request.follow, place > self.started_at) {
+            (false, _) => Instant::now() + PATIENCE,
+            (true, false) => (arrived_at + FOLLOW_PATIENCE).max(Instant::now() + HISTORY_PATIENCE),
+            (true, true) => arrived_at + FOLLOW_PATIENCE,
+        };
+        let expected = self.order.expect(server, until);
+        match stream.message().now_or_never() {
+            // It has waited in the buffer of the stream, so it is not new.
+            Some(received) => self.handle(Event::Received(expected, stream, received), arrived_at),
+            None => self.events.push(Box::pin(receive(expected, stream))),
+        }
+        // A server whose buffer is never empty must not hide the others.
+        if let Some(Some(event)) = self.events.next().now_or_never() {
+            self.handle(event, Instant::now());
+        }
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle(&mut self, event: Event, arrived_at: Instant) {
         match event {
             Event::Opened(expected, opened) => {
                 self.changes.opening -= 1;
@@ -236,7 +255,7 @@ impl MergedFlows {
                 }
             }
             Event::Received(expected, stream, Ok(Some(response))) => {
-                self.received(expected, stream, response);
+                self.received(expected, stream, response, arrived_at);
             }
             Event::Received(expected, _, Ok(None)) if self.request.follow => {
                 self.failed(expected, &Status::unavailable("it has stopped"));
@@ -254,6 +273,7 @@ impl MergedFlows {
         expected: Expected,
         stream: Streaming<GetFlowsResponse>,
         mut response: GetFlowsResponse,
+        arrived_at: Instant,
     ) {
         let known = self.known.entry(Arc::clone(&expected.server)).or_default();
         if let Some(check) = &known.check
@@ -264,7 +284,7 @@ impl MergedFlows {
         if let Some(ResponseTypes::Flow(_)) = response.response_types {
             let time = time(&response);
             known.last = Some(time);
-            self.order.arrived(expected, time, Head { flow: response, stream });
+            self.order.arrived(expected, time, Head { flow: response, stream, place: time, arrived_at });
         } else {
             // It tells about the server, and has no place in the order.
             self.events.push(Box::pin(receive(expected, stream)));
@@ -273,8 +293,8 @@ impl MergedFlows {
     }
 
     /// Sends a flow, or keeps it while newer ones may replace it.
-    fn accept(&mut self, flow: GetFlowsResponse) {
-        if self.request.follow && time(&flow) > self.started_at {
+    fn accept(&mut self, flow: GetFlowsResponse, place: SystemTime) {
+        if self.request.follow && place > self.started_at {
             self.send_newest();
         }
         if let Some(newest) = &mut self.newest {

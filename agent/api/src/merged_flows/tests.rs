@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
+use futures_util::future::ready;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Response;
@@ -17,12 +18,13 @@ use crate::hubble::observer::{
 
 type Responses<T> = std::pin::Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Sends flows at these seconds. If the client follows, the stream stays open.
-struct Flows {
-    seconds: Vec<u64>,
-    /// Fails the first request.
-    first: Mutex<Option<Status>>,
-}
+type Answer = Result<Responses<GetFlowsResponse>, Status>;
+
+/// Longest time of a test that waits for flows.
+const DEADLINE: Duration = Duration::from_mins(1);
+
+/// Answers requests for flows with a function.
+struct Flows(Box<dyn Fn(GetFlowsRequest) -> Answer + Send + Sync>);
 
 #[tonic::async_trait]
 impl Observer for Flows {
@@ -34,25 +36,7 @@ impl Observer for Flows {
         &self,
         request: Request<GetFlowsRequest>,
     ) -> Result<Response<Self::GetFlowsStream>, Status> {
-        if let Some(status) = self.first.lock().unwrap().take() {
-            return Err(status);
-        }
-        let flows = self.seconds.iter().map(|seconds| {
-            let time = SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds);
-            let flow = Some(ResponseTypes::Flow(vec![]));
-            Ok::<_, Status>(GetFlowsResponse {
-                time: Some(time.into()),
-                response_types: flow,
-                node_name: String::new(),
-            })
-        });
-        let flows = stream::iter(flows.collect::<Vec<_>>());
-        let flows: Responses<_> = if request.into_inner().follow {
-            Box::pin(flows.chain(stream::pending()))
-        } else {
-            Box::pin(flows)
-        };
-        Ok(Response::new(flows))
+        self.0(request.into_inner()).map(Response::new)
     }
 
     async fn get_agent_events(
@@ -88,10 +72,32 @@ impl Observer for Flows {
     }
 }
 
+fn flow(time: SystemTime) -> GetFlowsResponse {
+    let response_types = Some(ResponseTypes::Flow(vec![]));
+    GetFlowsResponse { time: Some(time.into()), response_types, node_name: String::new() }
+}
+
+fn at(seconds: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+}
+
+/// Sends flows at these seconds. If the client follows, the stream stays open. `first` fails the first request.
 async fn start(name: &str, seconds: impl IntoIterator<Item = u64>, first: Option<Status>) -> FlowServer {
+    let (flows, first): (Vec<_>, _) = (seconds.into_iter().map(at).map(flow).collect(), Mutex::new(first));
+    serve(name, move |request| {
+        if let Some(status) = first.lock().unwrap().take() {
+            return Err(status);
+        }
+        let flows = stream::iter(flows.clone()).map(Ok);
+        Ok(if request.follow { flows.chain(stream::pending()).boxed() } else { flows.boxed() })
+    })
+    .await
+}
+
+async fn serve(name: &str, answer: impl Fn(GetFlowsRequest) -> Answer + Send + Sync + 'static) -> FlowServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let flows = Flows { seconds: seconds.into_iter().collect(), first: Mutex::new(first) };
+    let flows = Flows(Box::new(answer));
     let server = GrpcServer::builder().add_service(ObserverServer::new(flows));
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     let channel = Endpoint::from_shared(url).unwrap().connect_lazy();
@@ -172,4 +178,24 @@ async fn a_request_that_a_server_refuses_fails() {
     let responses =
         merge(&[start("a/1", [7], None).await, peer], GetFlowsRequest::default()).collect::<Vec<_>>();
     assert_eq!(read(responses.await), (vec![7], BTreeSet::from(["b".to_owned()])));
+}
+
+/// Follows the servers until they have sent `count` flows after 1970.
+async fn follow(servers: &[FlowServer], count: usize) {
+    let flows = merge(servers, GetFlowsRequest { follow: true, ..GetFlowsRequest::default() });
+    let flows = flows.filter(|response| ready(time(response.as_ref().unwrap()) > SystemTime::UNIX_EPOCH));
+    assert_eq!(timeout(DEADLINE, flows.take(count).count()).await, Ok(count));
+}
+
+#[tokio::test]
+async fn the_waits_for_quiet_servers_do_not_add_up() {
+    let server = serve("a", |_| {
+        let flows = vec![flow(SystemTime::now()); 3];
+        Ok(stream::iter(flows).map(Ok).chain(stream::pending()).boxed())
+    });
+    let server = server.await;
+    // One wait after another would take longer than the deadline.
+    let servers: Vec<_> =
+        (0..150).map(|number| FlowServer { name: format!("a/{number}"), ..server.clone() }).collect();
+    follow(&servers, 3 * servers.len()).await;
 }
