@@ -105,7 +105,7 @@ struct Known {
     is_relay: bool,
     /// Whether the client knows that it has failed.
     has_failed: bool,
-    /// Time of its last flow.
+    /// Time of its last flow, but never in the future.
     last: Option<SystemTime>,
     check: Option<ResponseCheck>,
 }
@@ -206,7 +206,7 @@ impl MergedFlows {
             if !is_first {
                 message.number = 0;
                 let after = known.last.and_then(|last| last.checked_add(Duration::from_nanos(1)));
-                message.since = after.map(Into::into);
+                message.since = after.map(Into::into).or(message.since).or(Some(self.started_at.into()));
             }
             let mut request = Request::new(message);
             *request.metadata_mut() = self.metadata.clone();
@@ -283,7 +283,7 @@ impl MergedFlows {
         }
         if let Some(ResponseTypes::Flow(_)) = response.response_types {
             let time = time(&response);
-            known.last = Some(time);
+            known.last = Some(time.min(SystemTime::now()));
             self.order.arrived(expected, time, Head { flow: response, stream, place: time, arrived_at });
         } else {
             // It tells about the server, and has no place in the order.

@@ -199,3 +199,18 @@ async fn the_waits_for_quiet_servers_do_not_add_up() {
         (0..150).map(|number| FlowServer { name: format!("a/{number}"), ..server.clone() }).collect();
     follow(&servers, 3 * servers.len()).await;
 }
+
+#[tokio::test]
+async fn a_follower_gets_the_flows_from_the_time_without_a_connection() {
+    let happened_at = Mutex::new(None);
+    let server = serve("a/1", move |request| {
+        let mut happened_at = happened_at.lock().unwrap();
+        let Some(time) = *happened_at else {
+            *happened_at = Some(SystemTime::now());
+            return Ok(stream::empty().boxed());
+        };
+        let is_wanted = request.since.is_some_and(|since| SystemTime::try_from(since).unwrap() <= time);
+        Ok(stream::iter(is_wanted.then(|| Ok(flow(time)))).chain(stream::pending()).boxed())
+    });
+    follow(&[server.await], 1).await;
+}
