@@ -10,7 +10,9 @@
 //!   client does not read, the servers wait.
 //! - A client that follows waits for a quiet server until [`FOLLOW_PATIENCE`] after its last flow has arrived. So the
 //!   waits for several servers overlap. Servers that fail are asked again.
+//! - Connected clusters cannot hide the flows of other servers, see [`peer_limits`].
 
+mod peer_limits;
 mod time_order;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,6 +27,7 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
+use self::peer_limits::{Newest, PEER_TIMEOUT, PeerLimits};
 use self::time_order::{Expected, Next, Server, TimeOrder};
 use crate::hubble::observer::get_flows_response::ResponseTypes;
 use crate::hubble::observer::observer_client::ObserverClient;
@@ -90,7 +93,8 @@ struct MergedFlows {
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     order: TimeOrder<Head>,
     /// The newest flows so far, while servers send those from before the request.
-    newest: Option<VecDeque<GetFlowsResponse>>,
+    newest: Option<Newest<GetFlowsResponse>>,
+    peer_limits: PeerLimits,
     ready: VecDeque<Result<GetFlowsResponse, Status>>,
     /// Number of flows that the client still gets.
     remaining: u64,
@@ -137,15 +141,17 @@ struct StateChanges {
 impl MergedFlows {
     fn new(servers: FlowServers, request: GetFlowsRequest, metadata: MetadataMap) -> Self {
         let (number, first) = (request.number, request.first);
+        let started_at = SystemTime::now();
         let mut merged = Self {
+            peer_limits: PeerLimits::new(&request, started_at),
             servers,
             request,
             metadata,
-            started_at: SystemTime::now(),
+            started_at,
             known: BTreeMap::new(),
             events: FuturesUnordered::new(),
             order: TimeOrder::new(),
-            newest: (!first && (1..=MAX_NEWEST).contains(&number)).then(VecDeque::new),
+            newest: (!first && (1..=MAX_NEWEST).contains(&number)).then(|| Newest::new(number)),
             ready: VecDeque::new(),
             remaining: if first && number > 0 { number } else { u64::MAX },
             retry_at: Instant::now() + RETRY_INTERVAL,
@@ -224,7 +230,7 @@ impl MergedFlows {
 
     /// Accepts the oldest flow, and reads the next response of its server.
     fn advance(&mut self, server: Server, Head { flow, mut stream, place, arrived_at }: Head) {
-        self.accept(flow, place);
+        self.accept(flow, place, self.is_peer(&server));
         let until = match (self.request.follow, place > self.started_at) {
             (false, _) => Instant::now() + PATIENCE,
             (true, false) => (arrived_at + FOLLOW_PATIENCE).max(Instant::now() + HISTORY_PATIENCE),
@@ -234,12 +240,28 @@ impl MergedFlows {
         match stream.message().now_or_never() {
             // It has waited in the buffer of the stream, so it is not new.
             Some(received) => self.handle(Event::Received(expected, stream, received), arrived_at),
-            None => self.events.push(Box::pin(receive(expected, stream))),
+            None => self.read(expected, stream),
         }
         // A server whose buffer is never empty must not hide the others.
         if let Some(Some(event)) = self.events.next().now_or_never() {
             self.handle(event, Instant::now());
         }
+    }
+
+    fn read(&mut self, expected: Expected, mut stream: Streaming<GetFlowsResponse>) {
+        let has_timeout = !self.request.follow && self.is_peer(&expected.server);
+        self.events.push(Box::pin(async move {
+            let received = if has_timeout {
+                timeout(PEER_TIMEOUT, stream.message()).await.unwrap_or_else(|_| Err(unfinished()))
+            } else {
+                stream.message().await
+            };
+            Event::Received(expected, stream, received)
+        }));
+    }
+
+    fn is_peer(&self, server: &Server) -> bool {
+        self.known.get(server).is_some_and(|known| known.check.is_some())
     }
 
     fn handle(&mut self, event: Event, arrived_at: Instant) {
@@ -249,7 +271,7 @@ impl MergedFlows {
                 match opened {
                     Ok(stream) => {
                         self.connected(&expected.server);
-                        self.events.push(Box::pin(receive(expected, stream)));
+                        self.read(expected, stream);
                     }
                     Err(status) => self.failed(expected, &status),
                 }
@@ -281,35 +303,36 @@ impl MergedFlows {
         {
             return self.failed(expected, &Status::data_loss(reason));
         }
+        let (is_peer, now) = (known.check.is_some(), SystemTime::now());
+        if is_peer && self.peer_limits.is_overdue(now) {
+            return self.failed(expected, &unfinished());
+        }
         if let Some(ResponseTypes::Flow(_)) = response.response_types {
             let time = time(&response);
-            known.last = Some(time.min(SystemTime::now()));
-            self.order.arrived(expected, time, Head { flow: response, stream, place: time, arrived_at });
+            known.last = Some(time.min(now));
+            let place = if is_peer { self.peer_limits.place(time, now) } else { time };
+            self.order.arrived(expected, place, Head { flow: response, stream, place, arrived_at });
         } else {
             // It tells about the server, and has no place in the order.
-            self.events.push(Box::pin(receive(expected, stream)));
+            self.read(expected, stream);
             self.ready.push_back(Ok(response));
         }
     }
 
     /// Sends a flow, or keeps it while newer ones may replace it.
-    fn accept(&mut self, flow: GetFlowsResponse, place: SystemTime) {
+    fn accept(&mut self, flow: GetFlowsResponse, place: SystemTime, is_of_peer: bool) {
         if self.request.follow && place > self.started_at {
             self.send_newest();
         }
         if let Some(newest) = &mut self.newest {
-            newest.push_back(flow);
-            if newest.len() as u64 > self.request.number {
-                newest.pop_front();
-            }
-            return;
+            return newest.push(flow, is_of_peer);
         }
         self.remaining -= 1;
         self.ready.push_back(Ok(flow));
     }
 
     fn send_newest(&mut self) {
-        self.ready.extend(self.newest.take().into_iter().flatten().map(Ok));
+        self.ready.extend(self.newest.take().into_iter().flat_map(Newest::into_flows).map(Ok));
     }
 
     fn connected(&mut self, server: &Server) {
@@ -366,9 +389,8 @@ async fn open(
     opened.map(tonic::Response::into_inner)
 }
 
-async fn receive(expected: Expected, mut stream: Streaming<GetFlowsResponse>) -> Event {
-    let received = stream.message().await;
-    Event::Received(expected, stream, received)
+fn unfinished() -> Status {
+    Status::deadline_exceeded(format!("it has not sent all flows within {PEER_TIMEOUT:?}"))
 }
 
 /// Returns the time of a flow. Those without one come first.

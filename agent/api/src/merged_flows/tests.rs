@@ -104,6 +104,10 @@ async fn serve(name: &str, answer: impl Fn(GetFlowsRequest) -> Answer + Send + S
     FlowServer { name: name.to_owned(), is_relay: false, channel: Ok(channel), check: None }
 }
 
+fn peer(server: FlowServer) -> FlowServer {
+    FlowServer { check: Some(Arc::new(|_| Ok(()))), ..server }
+}
+
 fn merge(
     servers: &[FlowServer],
     request: GetFlowsRequest,
@@ -174,7 +178,7 @@ async fn a_request_that_a_server_refuses_fails() {
 
     // A server that is not trusted cannot end the stream.
     let refused = Some(Status::invalid_argument("unknown filter"));
-    let peer = FlowServer { check: Some(Arc::new(|_| Ok(()))), ..start("b", [2], refused).await };
+    let peer = peer(start("b", [2], refused).await);
     let responses =
         merge(&[start("a/1", [7], None).await, peer], GetFlowsRequest::default()).collect::<Vec<_>>();
     assert_eq!(read(responses.await), (vec![7], BTreeSet::from(["b".to_owned()])));
@@ -213,4 +217,38 @@ async fn a_follower_gets_the_flows_from_the_time_without_a_connection() {
         Ok(stream::iter(is_wanted.then(|| Ok(flow(time)))).chain(stream::pending()).boxed())
     });
     follow(&[server.await], 1).await;
+}
+
+#[tokio::test]
+async fn old_flows_of_a_peer_do_not_stop_a_follower() {
+    let old = serve("b", |_| {
+        let slowly = stream::repeat(flow(at(0))).then(|flow| async {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            Ok(flow)
+        });
+        Ok(slowly.boxed())
+    });
+    let own =
+        serve("a/1", |_| Ok(stream::iter([Ok(flow(SystemTime::now()))]).chain(stream::pending()).boxed()));
+    follow(&[own.await, peer(old.await)], 1).await;
+}
+
+#[tokio::test]
+async fn a_peer_gets_half_of_the_places_if_both_have_enough_flows() {
+    let own = start("a/1", 10..20, None).await;
+    for (seconds, first, expected) in
+        [(100..104, false, [18, 19, 102, 103]), (1..5, true, [1, 2, 10, 11]), (1..5, false, [16, 17, 18, 19])]
+    {
+        let servers = [own.clone(), peer(start("b", seconds, None).await)];
+        let request = GetFlowsRequest { number: 4, first, ..GetFlowsRequest::default() };
+        assert_eq!(read(merge(&servers, request).collect().await).0, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_silent_peer_cannot_keep_the_stream_open() {
+    let silent = peer(serve("b", |_| Ok(stream::pending().boxed())).await);
+    let responses = merge(&[start("a/1", [7], None).await, silent], GetFlowsRequest::default());
+    let responses = timeout(DEADLINE, responses.collect()).await.expect("the stream ends");
+    assert_eq!(read(responses), (vec![7], BTreeSet::from(["b".to_owned()])));
 }
