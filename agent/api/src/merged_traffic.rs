@@ -29,6 +29,8 @@ use crate::{FlowServer, FlowServers, TrafficTotals};
 
 /// Edges in a response. Each needs a few hundred bytes.
 const MAX_EDGES: usize = 5000;
+/// Edges of all peers together in a response. The other places are for this cluster.
+const MAX_PEER_EDGES: usize = MAX_EDGES / 2;
 /// How long a response waits for late servers.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// The same for the first response, which a user waits for.
@@ -73,9 +75,13 @@ struct MergedTraffic {
     request: WatchRequest,
     metadata: MetadataMap,
     known: BTreeMap<ServerName, Known>,
+    /// How many of them are peers.
+    peers: usize,
     /// The next event of each server with a stream.
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     totals: TrafficTotals,
+    /// The interval that peers report. It counts only if no other server has sent.
+    peer_interval_millis: u32,
     /// When the first server has sent for the next response.
     begun_at: Option<Instant>,
     last_sent_at: Option<Instant>,
@@ -92,6 +98,8 @@ struct Known {
     has_sent: bool,
     /// How often it has.
     received: u32,
+    /// Edges in these responses, if it is a peer.
+    edges: usize,
     /// Number of responses without it.
     missed: u32,
     /// Clusters that it reports about.
@@ -136,8 +144,10 @@ impl MergedTraffic {
             request,
             metadata,
             known: BTreeMap::new(),
+            peers: 0,
             events: FuturesUnordered::new(),
             totals: TrafficTotals::default(),
+            peer_interval_millis: 0,
             begun_at: None,
             last_sent_at: None,
             started_at,
@@ -193,16 +203,22 @@ impl MergedTraffic {
                 totals.add_reporting(&known.clusters);
             }
             known.has_sent = false;
-            known.received = 0;
+            (known.received, known.edges) = (0, 0);
         }
         self.begun_at = None;
         self.last_sent_at = Some(Instant::now());
-        totals.finish(MAX_EDGES)
+        let mut response = totals.finish(MAX_EDGES);
+        let peer_interval_millis = std::mem::take(&mut self.peer_interval_millis);
+        if response.interval_millis == 0 {
+            response.interval_millis = peer_interval_millis;
+        }
+        response
     }
 
     /// Asks all servers without a stream for their traffic.
     fn open_missing(&mut self) {
         let servers = (self.servers)();
+        self.peers = servers.iter().filter(|server| server.check.is_some()).count();
         self.known.retain(|name, known| known.is_open || servers.iter().any(|server| *server.name == **name));
         for FlowServer { name, is_relay, channel, check } in servers {
             let name: ServerName = name.into();
@@ -254,7 +270,14 @@ impl MergedTraffic {
             if known.received > MAX_PEER_RESPONSES {
                 return;
             }
-            peer_response::restrict(name, &mut response);
+            peer_response::restrict(
+                name,
+                &mut response,
+                (MAX_PEER_EDGES / self.peers.max(1)).saturating_sub(known.edges),
+            );
+            known.edges += response.edges.len();
+            let interval_millis = std::mem::take(&mut response.interval_millis);
+            self.peer_interval_millis = self.peer_interval_millis.max(interval_millis);
         }
         known.has_sent = true;
         known.clusters.clone_from(&response.reporting_clusters);
@@ -285,4 +308,43 @@ async fn open(
 async fn receive(name: ServerName, mut stream: Streaming<WatchResponse>) -> Event {
     let received = stream.message().await;
     Event::Received(name, stream, received)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::traffic::{Edge, Workload};
+
+    #[test]
+    fn a_peer_cannot_change_our_rates_or_push_out_our_edges() {
+        let server = |name: &str, check| FlowServer {
+            name: name.to_owned(),
+            is_relay: false,
+            channel: Err(String::new()),
+            check,
+        };
+        let servers = vec![server("paris/n1", None), server("lyon", Some(Arc::new(|_| Ok(()))))];
+        let mut merged = MergedTraffic::new(
+            Arc::new(move || servers.clone()),
+            WatchRequest::default(),
+            MetadataMap::new(),
+        );
+        let response = |cluster: &str, interval_millis, ports: std::ops::Range<u32>, connections| {
+            let source = Some(Workload { cluster: cluster.to_owned(), ..Workload::default() });
+            let edges =
+                ports.map(|port| Edge { source: source.clone(), port, connections, ..Edge::default() });
+            WatchResponse { interval_millis, edges: edges.collect(), ..WatchResponse::default() }
+        };
+        for first in [0, 2000, 4000] {
+            merged.received(&"lyon".into(), response("lyon", 60_000, first..first + 2000, 1000));
+        }
+        merged.received(&"paris/n1".into(), response("paris", 2000, 0..1000, 1));
+        let total = merged.finish();
+        let own = total.edges.iter().filter(|edge| edge.connections == 1).count();
+        assert_eq!((total.interval_millis, own, total.omitted_edges), (2000, 1000, 3500));
+
+        merged.received(&"lyon".into(), response("lyon", 2000, 0..1, 1));
+        let total = merged.finish();
+        assert_eq!((total.interval_millis, total.edges.len()), (2000, 1));
+    }
 }

@@ -8,13 +8,23 @@ const MAX_COUNT: u64 = 1 << 32;
 const MAX_INTERVAL_MILLIS: u32 = 60_000;
 
 /// Removes what `peer` may not report: connections of other clusters, and texts that control terminals.
-pub(super) fn restrict(peer: &str, response: &mut WatchResponse) {
+///
+/// Keeps the first `max_edges` edges, which have the most traffic.
+pub(super) fn restrict(peer: &str, response: &mut WatchResponse, max_edges: usize) {
     response.edges.retain(|edge| is_own(peer, edge) && texts(edge).all(|text| is_text(text)));
+    let omitted = u32::try_from(response.edges.len().saturating_sub(max_edges)).unwrap_or(u32::MAX);
+    response.omitted_edges = response.omitted_edges.saturating_add(omitted);
+    response.edges.truncate(max_edges);
     let is_own = |name: &String| name.split_once('/').map_or(name.as_str(), |(cluster, _)| cluster) == peer;
     response.missing_nodes.retain(|name| is_own(name) && is_text(name));
     response.reporting_clusters.retain(|cluster| cluster == peer);
     response.interval_millis = response.interval_millis.min(MAX_INTERVAL_MILLIS);
     for edge in &mut response.edges {
+        let source = edge.source.as_ref().map_or("", |source| &source.cluster);
+        if !edge.counted_by_destination && !source.is_empty() && source != peer {
+            // The cluster of the source measures these times.
+            edge.latencies.clear();
+        }
         let packets = edge.drops.iter_mut().map(|drops| &mut drops.packets);
         let latencies = edge.latencies.iter_mut().map(|bucket| &mut bucket.count);
         for count in packets.chain(latencies).chain([&mut edge.connections]) {
@@ -70,7 +80,8 @@ mod tests {
             reporting_clusters: ["lyon", "paris"].map(str::to_owned).to_vec(),
             ..WatchResponse::default()
         };
-        restrict("lyon", &mut response);
+        response.edges[2].latencies.push(crate::traffic::LatencyBucket { up_to_micros: 1, count: 1 });
+        restrict("lyon", &mut response, 10);
         assert_eq!(response.edges, valid);
         assert_eq!(
             (response.missing_nodes, response.reporting_clusters.len()),
