@@ -19,8 +19,9 @@ pub(super) fn check(peer: &ClusterName, response: &mut GetFlowsResponse) -> Resu
     match &mut response.response_types {
         Some(ResponseTypes::Flow(encoded)) => {
             let mut flow = Flow::decode(&encoded[..]).map_err(malformed)?;
-            // A client may not want the name.
-            for name in [&flow.node_name, &response.node_name].into_iter().filter(|name| !name.is_empty()) {
+            // A field mask can remove the name from the flow, but not from the response.
+            let inner = Some(&flow.node_name).filter(|name| !name.is_empty());
+            for name in inner.into_iter().chain([&response.node_name]) {
                 if !is_own(name) {
                     return Err(foreign(name));
                 }
@@ -106,7 +107,9 @@ mod tests {
         let flow = |node: &str| Flow { node_name: node.to_owned(), ..Flow::default() };
         assert_eq!(check(&lyon, &mut response("lyon/n1", &flow("lyon/n1"))), Ok(()));
         assert_eq!(check(&lyon, &mut response("lyon/n1", &flow(""))), Ok(()));
-        for (outer, inner) in [("paris/n1", "lyon/n1"), ("lyon/n1", "paris/n1"), ("lyon", "lyon/n1")] {
+        for (outer, inner) in
+            [("paris/n1", "lyon/n1"), ("lyon/n1", "paris/n1"), ("lyon", "lyon/n1"), ("", "")]
+        {
             let refused = check(&lyon, &mut response(outer, &flow(inner))).unwrap_err();
             assert!(refused.contains("cluster lyon has sent a flow of the node"), "{refused}");
         }
