@@ -16,6 +16,7 @@ mod observer;
 mod peer_response;
 mod peers;
 mod servers;
+mod status;
 mod traffic;
 
 use std::net::SocketAddr;

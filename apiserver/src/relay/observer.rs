@@ -22,10 +22,8 @@ use tonic::{Request, Response, Status};
 
 use super::access::{Access, Client};
 use super::servers::{ObserverClient, Servers, call_all};
+use super::status::{speaks_for, total};
 use super::{Limits, MAX_CLIENTS, MAX_PEER_CLIENTS};
-
-/// How many unavailable nodes a status names.
-const MAX_NAMES: usize = 10;
 
 #[derive(Clone)]
 pub(super) struct RelayService {
@@ -139,31 +137,7 @@ impl Observer for RelayService {
     ) -> Result<Response<ServerStatusResponse>, Status> {
         let (_, servers) = self.servers(&request)?;
         let call = async |mut server: ObserverClient| server.server_status(ServerStatusRequest {}).await;
-        let mut total = ServerStatusResponse {
-            version: concat!("landbridge-apiserver ", env!("CARGO_PKG_VERSION")).to_owned(),
-            ..ServerStatusResponse::default()
-        };
-        let (mut connected, mut unavailable) = (0, 0);
-        for (server, response) in call_all(servers(), call).await {
-            let Ok(status) = response else {
-                unavailable += 1;
-                total.unavailable_nodes.push(server.name);
-                continue;
-            };
-            // An agent does not count nodes.
-            connected += status.num_connected_nodes.unwrap_or(1);
-            unavailable += status.num_unavailable_nodes.unwrap_or(0);
-            let names = status.unavailable_nodes.into_iter();
-            total.unavailable_nodes.extend(names.filter(|name| speaks_for(&server, name)));
-            total.num_flows = total.num_flows.saturating_add(status.num_flows);
-            total.max_flows = total.max_flows.saturating_add(status.max_flows);
-            total.seen_flows = total.seen_flows.saturating_add(status.seen_flows);
-            total.uptime_ns = total.uptime_ns.max(status.uptime_ns);
-            total.flows_rate += status.flows_rate;
-        }
-        total.unavailable_nodes.truncate(MAX_NAMES);
-        (total.num_connected_nodes, total.num_unavailable_nodes) = (Some(connected), Some(unavailable));
-        Ok(Response::new(total))
+        Ok(Response::new(total(call_all(servers(), call).await)))
     }
 }
 
@@ -200,13 +174,9 @@ fn nodes_of_peer(server: &FlowServer, response: Result<GetNodesResponse, Status>
         return vec![Node { name: server.name.clone(), state, ..Node::default() }];
     };
     let is_text = |text: &str| !text.contains(char::is_control);
-    let is_valid =
-        |node: &Node| speaks_for(server, &node.name) && is_text(&node.version) && is_text(&node.address);
+    let is_valid = |node: &Node| {
+        let server_name = node.tls.as_ref().map_or("", |tls| &tls.server_name);
+        speaks_for(server, &node.name) && [&node.version, &node.address, server_name].into_iter().all(is_text)
+    };
     nodes.into_iter().filter(is_valid).collect()
-}
-
-/// Whether the node `name` can belong to a server that is not trusted.
-fn speaks_for(server: &FlowServer, name: &str) -> bool {
-    let Some((cluster, node)) = name.split_once('/') else { return server.name == name };
-    server.check.is_none() || (cluster == server.name && ObjectName::new(node).is_ok())
 }

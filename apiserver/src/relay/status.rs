@@ -1,0 +1,94 @@
+//! Adds up the status of several servers. Pure.
+
+use landbridge_agent_api::FlowServer;
+use landbridge_agent_api::hubble::observer::ServerStatusResponse;
+use landbridge_kvstore_schema::ObjectName;
+use tonic::Status;
+
+/// How many unavailable nodes a status names.
+const MAX_NAMES: usize = 10;
+/// No cluster has more nodes, flows, or flows per second. Sums of these values for all peers cannot overflow.
+const MAX_NODES: u32 = 100_000;
+const MAX_FLOWS: u64 = 1 << 54;
+const MAX_RATE: f64 = 1e10;
+
+/// Returns the status of the relay. A peer with impossible values counts as unavailable.
+pub(super) fn total(
+    responses: Vec<(FlowServer, Result<ServerStatusResponse, Status>)>,
+) -> ServerStatusResponse {
+    let mut total = ServerStatusResponse {
+        version: concat!("landbridge-apiserver ", env!("CARGO_PKG_VERSION")).to_owned(),
+        ..ServerStatusResponse::default()
+    };
+    let (mut connected, mut unavailable) = (0, 0);
+    for (server, response) in responses {
+        let is_trusted = server.check.is_none();
+        let Some(status) = response.ok().filter(|status| is_trusted || is_possible(status)) else {
+            unavailable += 1;
+            total.unavailable_nodes.push(server.name);
+            continue;
+        };
+        // An agent does not count nodes.
+        connected += status.num_connected_nodes.unwrap_or(1);
+        unavailable += status.num_unavailable_nodes.unwrap_or(0);
+        let names = status.unavailable_nodes.into_iter();
+        total.unavailable_nodes.extend(names.filter(|name| speaks_for(&server, name)));
+        total.num_flows = total.num_flows.saturating_add(status.num_flows);
+        total.max_flows = total.max_flows.saturating_add(status.max_flows);
+        total.seen_flows = total.seen_flows.saturating_add(status.seen_flows);
+        total.flows_rate += status.flows_rate;
+        if is_trusted {
+            total.uptime_ns = total.uptime_ns.max(status.uptime_ns);
+        }
+    }
+    total.unavailable_nodes.truncate(MAX_NAMES);
+    (total.num_connected_nodes, total.num_unavailable_nodes) = (Some(connected), Some(unavailable));
+    total
+}
+
+fn is_possible(status: &ServerStatusResponse) -> bool {
+    [status.num_connected_nodes, status.num_unavailable_nodes]
+        .iter()
+        .flatten()
+        .all(|nodes| *nodes <= MAX_NODES)
+        && [status.num_flows, status.max_flows, status.seen_flows].iter().all(|flows| *flows <= MAX_FLOWS)
+        && (0.0..=MAX_RATE).contains(&status.flows_rate)
+}
+
+/// Whether the node `name` can belong to a server that is not trusted.
+pub(super) fn speaks_for(server: &FlowServer, name: &str) -> bool {
+    let Some((cluster, node)) = name.split_once('/') else { return server.name == name };
+    server.check.is_none() || (cluster == server.name && ObjectName::new(node).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn a_peer_with_impossible_values_is_unavailable() {
+        let own = FlowServer {
+            name: "paris/n1".to_owned(),
+            is_relay: false,
+            channel: Err(String::new()),
+            check: None,
+        };
+        let peer = FlowServer { name: "lyon".to_owned(), check: Some(Arc::new(|_| Ok(()))), ..own.clone() };
+        let valid = ServerStatusResponse { flows_rate: 2.0, num_flows: 5, ..ServerStatusResponse::default() };
+        let with = |status| total(vec![(own.clone(), Ok(valid.clone())), (peer.clone(), Ok(status))]);
+        let both = with(ServerStatusResponse { num_connected_nodes: Some(3), ..valid.clone() });
+        assert_eq!((both.num_connected_nodes, both.num_flows), (Some(4), 10));
+        for status in [
+            ServerStatusResponse { num_connected_nodes: Some(u32::MAX), ..valid.clone() },
+            ServerStatusResponse { num_flows: u64::MAX, ..valid.clone() },
+            ServerStatusResponse { flows_rate: f64::NAN, ..valid.clone() },
+            ServerStatusResponse { flows_rate: -2.0, ..valid.clone() },
+        ] {
+            let total = with(status);
+            assert_eq!((total.num_connected_nodes, total.num_flows), (Some(1), 5));
+            assert_eq!(total.unavailable_nodes, ["lyon"]);
+        }
+    }
+}
