@@ -12,6 +12,7 @@
 //! - Flows wait in the agents while a client does not read.
 
 mod access;
+mod limits;
 mod observer;
 mod peer_response;
 mod peers;
@@ -29,7 +30,7 @@ use landbridge_agent_api::traffic::traffic_server::TrafficServer;
 use landbridge_daemon::mutual_tls::{ServerFiles, accept};
 use landbridge_kvstore_schema::ClusterName;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -39,6 +40,7 @@ use tonic_health::ServingStatus;
 use tracing::info;
 
 use self::access::Access;
+use self::limits::Limits;
 use self::observer::RelayService;
 use self::peers::PeerRelays;
 use self::servers::Servers;
@@ -52,12 +54,6 @@ use crate::users::User;
 const HEALTH_SERVICE: &str = "hubble.server.Observer";
 /// Largest request, most of which are filters.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
-/// Clients that read flows at the same time.
-const MAX_CLIENTS: usize = 64;
-/// The same for connected clusters, all together.
-const MAX_PEER_CLIENTS: usize = 16;
-/// Streams from servers, for all clients together. If no client reads, they need 128 MiB.
-const MAX_STREAMS: usize = 8192;
 /// Calls at the same time on one connection.
 const MAX_CALLS: u32 = 128;
 /// Connections of connected clusters, and of clients that may not read flows.
@@ -77,12 +73,6 @@ pub struct Relay {
     limits: Arc<Limits>,
 }
 
-struct Limits {
-    clients: Arc<Semaphore>,
-    peers: Arc<Semaphore>,
-    streams: Arc<Semaphore>,
-}
-
 impl Relay {
     pub fn new(
         cluster: ClusterName,
@@ -91,14 +81,8 @@ impl Relay {
         keys: KeyFiles,
     ) -> Self {
         let peers = PeerRelays::new(records.peers.clone(), keys);
-        let limit = |permits| Arc::new(Semaphore::new(permits));
-        let limits = Limits {
-            clients: limit(MAX_CLIENTS),
-            peers: limit(MAX_PEER_CLIENTS),
-            streams: limit(MAX_STREAMS),
-        };
         let servers = Servers { cluster: cluster.clone(), agents, peers };
-        Self { cluster, servers: Arc::new(servers), records, limits: Arc::new(limits) }
+        Self { cluster, servers: Arc::new(servers), records, limits: Arc::new(Limits::new()) }
     }
 
     /// Returns the services for clients that may read everything, until `stop`.

@@ -15,15 +15,14 @@ use landbridge_agent_api::hubble::relay::NodeState;
 use landbridge_agent_api::{FlowServer, FlowServers, OWN_NODES_ONLY, merged_flows};
 use landbridge_apiserver_api::certificates::hubble_names;
 use landbridge_kvstore_schema::{ClusterName, ObjectName};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::access::{Access, Client};
+use super::limits::Limits;
 use super::servers::{ObserverClient, Servers, call_all};
 use super::status::{speaks_for, total};
-use super::{Limits, MAX_CLIENTS, MAX_PEER_CLIENTS};
 
 #[derive(Clone)]
 pub(super) struct RelayService {
@@ -43,22 +42,6 @@ impl RelayService {
         let own_only = client != Client::Own || request.metadata().contains_key(OWN_NODES_ONLY);
         Ok((client, Arc::new(move || if own_only { servers.agents() } else { servers.all() })))
     }
-
-    /// Admits a client with streams from this number of servers, until the result is dropped.
-    pub(super) fn admit(&self, client: &Client, servers: usize) -> Result<[OwnedSemaphorePermit; 2], Status> {
-        let (clients, max) = match client {
-            Client::Own => (&self.limits.clients, MAX_CLIENTS),
-            Client::Peer(_) => (&self.limits.peers, MAX_PEER_CLIENTS),
-        };
-        let refused =
-            |reason: String| Status::resource_exhausted(format!("{reason}: close some, or try again later"));
-        let client = Arc::clone(clients).try_acquire_owned();
-        let client = client.map_err(|_| refused(format!("{max} clients read flows already")))?;
-        let streams = u32::try_from(servers).unwrap_or(u32::MAX);
-        let streams = Arc::clone(&self.limits.streams).try_acquire_many_owned(streams);
-        let streams = streams.map_err(|_| refused("clients read from too many nodes already".to_owned()))?;
-        Ok([client, streams])
-    }
 }
 
 #[tonic::async_trait]
@@ -72,7 +55,7 @@ impl Observer for RelayService {
         request: Request<GetFlowsRequest>,
     ) -> Result<Response<Self::GetFlowsStream>, Status> {
         let (client, servers) = self.servers(&request)?;
-        let permits = self.admit(&client, servers().len())?;
+        let permits = self.limits.admit(&client, servers().len())?;
         let flows = merged_flows(servers, request.into_inner(), MetadataMap::new());
         let flows = flows.map(move |response| {
             let _until_the_end = &permits;
@@ -100,7 +83,8 @@ impl Observer for RelayService {
         &self,
         request: Request<GetNodesRequest>,
     ) -> Result<Response<GetNodesResponse>, Status> {
-        let (_, servers) = self.servers(&request)?;
+        let (client, servers) = self.servers(&request)?;
+        let _permits = self.limits.admit_short(&client)?;
         let (peers, agents) = servers().into_iter().partition(|server| server.check.is_some());
         let agents = call_all(agents, async |mut server: ObserverClient| {
             server.server_status(ServerStatusRequest {}).await
@@ -117,7 +101,8 @@ impl Observer for RelayService {
         &self,
         request: Request<GetNamespacesRequest>,
     ) -> Result<Response<GetNamespacesResponse>, Status> {
-        let (_, servers) = self.servers(&request)?;
+        let (client, servers) = self.servers(&request)?;
+        let _permits = self.limits.admit_short(&client)?;
         let call = async |mut server: ObserverClient| server.get_namespaces(GetNamespacesRequest {}).await;
         let responses = call_all(servers(), call).await;
         let all = responses.into_iter().filter_map(|(_, response)| response.ok());
@@ -135,7 +120,8 @@ impl Observer for RelayService {
         &self,
         request: Request<ServerStatusRequest>,
     ) -> Result<Response<ServerStatusResponse>, Status> {
-        let (_, servers) = self.servers(&request)?;
+        let (client, servers) = self.servers(&request)?;
+        let _permits = self.limits.admit_short(&client)?;
         let call = async |mut server: ObserverClient| server.server_status(ServerStatusRequest {}).await;
         Ok(Response::new(total(call_all(servers(), call).await)))
     }

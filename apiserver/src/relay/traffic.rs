@@ -16,7 +16,7 @@ impl Traffic for RelayService {
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (client, servers) = self.servers(&request)?;
-        let permits = self.admit(&client, servers().len())?;
+        let permits = self.limits.admit(&client, servers().len())?;
         let traffic = merged_traffic(servers, request.into_inner(), MetadataMap::new());
         let traffic = traffic.map(move |response| {
             let _until_the_end = &permits;

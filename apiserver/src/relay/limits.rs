@@ -1,0 +1,108 @@
+//! Limits the calls that the relay serves at the same time.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use landbridge_kvstore_schema::ClusterName;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
+
+use super::access::Client;
+
+/// Clients of this cluster that read flows at the same time.
+const MAX_CLIENTS: usize = 64;
+/// Calls of one connected cluster.
+const MAX_CALLS_OF_PEER: usize = 8;
+/// Calls of all connected clusters. An agent has room for these and for the clients of this cluster.
+const MAX_CALLS_OF_PEERS: usize = 32;
+/// Streams from servers, for all clients together. If no client reads, they need 128 MiB.
+const MAX_STREAMS: usize = 8192;
+/// How many of them connected clusters can use.
+const MAX_STREAMS_OF_PEERS: usize = MAX_STREAMS / 2;
+
+pub(super) struct Limits {
+    clients: Arc<Semaphore>,
+    each_peer: Mutex<BTreeMap<ClusterName, Arc<Semaphore>>>,
+    peers: Arc<Semaphore>,
+    streams: Arc<Semaphore>,
+    streams_of_peers: Arc<Semaphore>,
+}
+
+/// The place of a call. It is free again when this is dropped.
+pub(super) type Permits = Vec<OwnedSemaphorePermit>;
+
+impl Limits {
+    pub(super) fn new() -> Self {
+        Self {
+            clients: limit(MAX_CLIENTS),
+            each_peer: Mutex::default(),
+            peers: limit(MAX_CALLS_OF_PEERS),
+            streams: limit(MAX_STREAMS),
+            streams_of_peers: limit(MAX_STREAMS_OF_PEERS),
+        }
+    }
+
+    /// Admits a client with streams from this number of servers.
+    pub(super) fn admit(&self, client: &Client, servers: usize) -> Result<Permits, Status> {
+        let streams = |limit| take(limit, servers, "clients read from too many nodes already");
+        let mut permits = match client {
+            Client::Own => {
+                vec![take(&self.clients, 1, &format!("{MAX_CLIENTS} clients read flows already"))?]
+            }
+            Client::Peer(peer) => {
+                let reason = format!("{MAX_CALLS_OF_PEER} clients of cluster {peer} read flows already");
+                vec![
+                    take(&self.of_peer(peer), 1, &reason)?,
+                    take(&self.peers, 1, "too many clients of connected clusters read flows already")?,
+                    streams(&self.streams_of_peers)?,
+                ]
+            }
+        };
+        permits.push(streams(&self.streams)?);
+        Ok(permits)
+    }
+
+    /// Admits a call with one response. Those of this cluster always pass, so that `hubble status` works on a full relay.
+    pub(super) fn admit_short(&self, client: &Client) -> Result<Permits, Status> {
+        if *client == Client::Own { Ok(Permits::new()) } else { self.admit(client, 0) }
+    }
+
+    fn of_peer(&self, peer: &ClusterName) -> Arc<Semaphore> {
+        let mut limits = self.each_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        // Each permit has a reference to its limit.
+        limits.retain(|_, limit| Arc::strong_count(limit) > 1);
+        Arc::clone(limits.entry(peer.clone()).or_insert_with(|| limit(MAX_CALLS_OF_PEER)))
+    }
+}
+
+fn limit(permits: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(permits))
+}
+
+fn take(limit: &Arc<Semaphore>, permits: usize, reason: &str) -> Result<OwnedSemaphorePermit, Status> {
+    let taken = Arc::clone(limit).try_acquire_many_owned(u32::try_from(permits).unwrap_or(u32::MAX));
+    taken.map_err(|_| Status::resource_exhausted(format!("{reason}: close some, or try again later")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_cannot_take_the_places_of_others() {
+        let limits = Limits::new();
+        let [lyon, rome] = ["lyon", "rome"].map(|name| Client::Peer(ClusterName::new(name).unwrap()));
+        let fill =
+            |client, servers| std::iter::from_fn(|| limits.admit(client, servers).ok()).collect::<Vec<_>>();
+        let calls = fill(&lyon, 3);
+        assert_eq!(calls.len(), MAX_CALLS_OF_PEER);
+        assert!(limits.admit_short(&lyon).unwrap_err().message().contains("8 clients of cluster lyon"));
+        assert!(limits.admit(&rome, 3).is_ok());
+        drop(calls);
+
+        let _large_calls = fill(&lyon, 2048);
+        assert_eq!(fill(&Client::Own, 2048).len(), 2);
+        let _clients = fill(&Client::Own, 1);
+        assert!(limits.admit_short(&Client::Own).is_ok());
+    }
+}
