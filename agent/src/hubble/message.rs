@@ -32,10 +32,14 @@ pub(super) enum Side {
 }
 
 impl Side {
-    pub(super) const fn of(self, flow: &Flow) -> Option<&FlowEndpoint> {
-        match self {
-            Self::Source => flow.source.as_ref(),
-            Self::Destination => flow.destination.as_ref(),
+    /// Returns this end of a flow. If a called service has no backend, the destination is the service.
+    pub(super) fn of(self, flow: &Flow) -> Option<&FlowEndpoint> {
+        match (self, &flow.details) {
+            (Self::Source, _) => flow.source.as_ref(),
+            (Self::Destination, FlowDetails::Packet(_)) => flow.destination.as_ref(),
+            (Self::Destination, FlowDetails::Socket(socket)) => {
+                flow.destination.as_ref().or(Some(&socket.service))
+            }
         }
     }
 }
@@ -57,7 +61,7 @@ pub(super) fn message(flow: &Flow, node: &NodeRef) -> flow::Flow {
         ip: Some(ip(flow)),
         l4: layer4(flow),
         source: flow.source.as_ref().map(endpoint),
-        destination: flow.destination.as_ref().map(endpoint),
+        destination: Side::Destination.of(flow).map(endpoint),
         node_name: node.to_string(),
         reply: is_reply.unwrap_or_default(),
         is_reply,
@@ -114,10 +118,6 @@ fn with_socket(mut message: flow::Flow, socket: &SocketDetails) -> flow::Flow {
         SocketPoint::AfterReverse => SocketTranslationPoint::SockXlatePointPostDirectionRev,
     });
     (message.socket_cookie, message.cgroup_id) = (socket.cookie, socket.cgroup_id);
-    if message.destination.is_none() {
-        // The call has no backend, so its destination is the service.
-        message.destination = Some(endpoint(&socket.service));
-    }
     message
 }
 
@@ -220,7 +220,7 @@ pub(super) fn service(flow: &Flow, side: Side) -> Option<&NamespacedName> {
 }
 
 pub(super) fn ip_version(flow: &Flow) -> IpVersion {
-    let address = flow.source.as_ref().or(flow.destination.as_ref()).map(|endpoint| endpoint.address);
+    let address = flow.source.as_ref().or(Side::Destination.of(flow)).map(|endpoint| endpoint.address);
     match address {
         Some(address) if address.is_ipv4() => IpVersion::IPv4,
         Some(_) => IpVersion::IPv6,
@@ -243,16 +243,12 @@ pub(super) const fn tcp_flags(flags: u8) -> TcpFlags {
 }
 
 fn ip(flow: &Flow) -> Ip {
-    let destination = match &flow.details {
-        FlowDetails::Socket(socket) => flow.destination.as_ref().or(Some(&socket.service)),
-        FlowDetails::Packet(_) => flow.destination.as_ref(),
-    };
     let address = |endpoint: Option<&FlowEndpoint>| {
         endpoint.map(|endpoint| endpoint.address.to_string()).unwrap_or_default()
     };
     Ip {
         source: address(flow.source.as_ref()),
-        destination: address(destination),
+        destination: address(Side::Destination.of(flow)),
         ip_version: ip_version(flow).into(),
         encrypted: false,
     }
@@ -261,10 +257,7 @@ fn ip(flow: &Flow) -> Ip {
 fn layer4(flow: &Flow) -> Option<Layer4> {
     let port = |endpoint: Option<&FlowEndpoint>| endpoint.map_or(0, |endpoint| endpoint.port.into());
     let source_port = port(flow.source.as_ref());
-    let destination_port = match &flow.details {
-        FlowDetails::Socket(socket) => port(flow.destination.as_ref().or(Some(&socket.service))),
-        FlowDetails::Packet(_) => port(flow.destination.as_ref()),
-    };
+    let destination_port = port(Side::Destination.of(flow));
     let packet = packet(flow);
     let ports = Ports { source_port, destination_port };
     let icmp =

@@ -17,6 +17,8 @@ struct Side {
     labels: Vec<String>,
     services: Vec<String>,
     addresses: Vec<String>,
+    /// The nodes that report the flow.
+    nodes: Vec<String>,
 }
 
 /// Returns the request for the last flows between two cards, or with one.
@@ -48,6 +50,7 @@ pub(super) fn request(query: &str) -> anyhow::Result<GetFlowsRequest> {
 
 fn filter(source: Side, destination: Side) -> FlowFilter {
     FlowFilter {
+        node_name: [source.nodes, destination.nodes].concat(),
         source_cluster_name: source.clusters,
         source_pod: source.pods,
         source_label: source.labels,
@@ -82,7 +85,12 @@ fn sides(id: &str) -> anyhow::Result<Vec<Side>> {
                 Side { pods: vec![format!("{namespace}/")], labels, ..side },
             ]
         }
-        "service" => vec![Side { services: vec![name.to_owned()], ..side }],
+        // The address of a service has no cluster in flows. Only the nodes of its cluster know it.
+        "service" => vec![Side {
+            services: vec![name.to_owned()],
+            nodes: vec![format!("{cluster}/")],
+            ..Side::default()
+        }],
         "node" | "nodes" => {
             let labels = ["reserved:host", "reserved:remote-node"].map(str::to_owned).to_vec();
             vec![Side { labels, ..side }]
@@ -119,6 +127,13 @@ mod tests {
         assert_eq!([&found[0].source_label, &found[1].destination_label], [&["reserved:world"]; 2]);
         assert_eq!(filters("with=world%3A%2F%2F10.0.0.0%2F8")[0].source_ip, ["10.0.0.0/8"]);
         assert_eq!(filters("with=pod%3Aa%2F%2F10.1.1.3")[0].source_ip, ["10.1.1.3"]);
+    }
+
+    #[test]
+    fn a_service_is_selected_by_the_nodes_of_its_cluster() {
+        let [found] = &filters("to=service%3Aa%2Fshop%2Fmail")[..] else { panic!() };
+        let (destination_service, node_name) = (vec!["shop/mail".to_owned()], vec!["a/".to_owned()]);
+        assert_eq!(*found, FlowFilter { destination_service, node_name, ..FlowFilter::default() });
     }
 
     #[test]

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use landbridge_bpf_maps::{Direction, EventKind, Reason, TracePoint};
+use landbridge_bpf_maps::{Direction, EventKind, Reason, SocketPoint, TracePoint};
 use landbridge_kvstore_schema::{ClusterName, NamespacedName, ObjectName};
 
 use super::*;
-use crate::flow::FlowDetails;
+use crate::flow::{FlowDetails, SocketDetails};
 use crate::monitor::sample_flow;
 
 fn node() -> NodeRef {
@@ -168,4 +168,15 @@ fn filters_that_cannot_be_evaluated_are_refused() {
         let found = error(&filter.encode_to_vec());
         assert!(found.contains(expected), "{found}");
     }
+}
+
+#[test]
+fn a_call_without_a_backend_has_the_service_as_its_destination() {
+    let mut call = flow();
+    let service = call.destination.take().unwrap();
+    let socket = SocketDetails { point: SocketPoint::BeforeForward, service, cookie: 0, cgroup_id: 0 };
+    call.details = FlowDetails::Socket(Box::new(socket));
+    let (destination_ip, destination_port) = (vec!["10.1.1.4".to_owned()], vec!["443".to_owned()]);
+    let filter = FlowFilter { destination_ip, destination_port, ..FlowFilter::default() };
+    assert!(parse(&filter).unwrap().matches(&call));
 }
