@@ -52,9 +52,9 @@ impl Wanted<'_> {
             let is_in = move |end: &FlowEndpoint| ranges.iter().any(|range| range.contains(end.address));
             conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&is_in)));
         }
-        if let Some(names) = parse(self.pods, |text| NamePrefix::new("pod", text))? {
-            let has_name = move |pod: &NamespacedName| names.iter().any(|name| name.matches(pod));
-            conditions.push(Box::new(move |flow| side.of(flow).and_then(pod).is_some_and(&has_name)));
+        if let Some(names) = parse(self.pods, PodPrefix::new)? {
+            let has_name = move |end: &FlowEndpoint| names.iter().any(|name| name.matches(end));
+            conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_name)));
         }
         if let Some(selectors) = parse(self.labels, LabelSelector::parse)? {
             let is_selected =
@@ -120,6 +120,26 @@ fn cluster_name(text: &str) -> Result<String, InvalidFilter> {
     name.ok_or_else(|| InvalidFilter::value("cluster", text, "use the name of a cluster"))
 }
 
+/// A [`NamePrefix`], which can have the cluster before it, as `clusterctl observe` prints pods.
+struct PodPrefix {
+    /// Empty for all.
+    cluster: String,
+    name: NamePrefix,
+}
+
+impl PodPrefix {
+    fn new(text: &str) -> Result<Self, InvalidFilter> {
+        let (cluster, name) =
+            text.split_once('/').filter(|(_, name)| name.contains('/')).unwrap_or(("", text));
+        Ok(Self { cluster: cluster.to_owned(), name: NamePrefix::new("pod", name)? })
+    }
+
+    fn matches(&self, end: &FlowEndpoint) -> bool {
+        pod(end).is_some_and(|pod| self.name.matches(pod))
+            && (self.cluster.is_empty() || cluster(end) == Some(&self.cluster))
+    }
+}
+
 /// `<namespace>/<prefix of the name>`. An empty part matches all, and a name without `/` is in the namespace `default`.
 struct NamePrefix {
     namespace: String,
@@ -128,10 +148,11 @@ struct NamePrefix {
 
 impl NamePrefix {
     fn new(what: &'static str, text: &str) -> Result<Self, InvalidFilter> {
-        if text.is_empty() {
+        let (namespace, prefix) = text.split_once('/').unwrap_or(("default", text));
+        // No name has these characters. A port needs a filter of its own.
+        if text.is_empty() || prefix.contains(['/', ':']) {
             return Err(InvalidFilter::value(what, text, "use NAMESPACE/NAME, or NAMESPACE/ for all"));
         }
-        let (namespace, prefix) = text.split_once('/').unwrap_or(("default", text));
         Ok(Self { namespace: namespace.to_owned(), prefix: prefix.to_owned() })
     }
 

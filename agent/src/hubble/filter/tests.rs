@@ -44,8 +44,8 @@ fn each_field_selects_flows() {
         (
             "source_pod",
             |f, v| f.source_pod.push(v),
-            &["shop/", "shop/web", "/web"],
-            &["web", "bank/", "shop/x"],
+            &["shop/", "shop/web", "/web", "a/shop/web-1"],
+            &["web", "bank/", "shop/x", "b/shop/web-1"],
         ),
         ("destination_pod", |f, v| f.destination_pod.push(v), &[], &["shop/"]),
         (
@@ -163,6 +163,11 @@ fn filters_that_cannot_be_evaluated_are_refused() {
         (FlowFilter { source_label: vec!["a=b=c".into()], ..FlowFilter::default() }, "label selector"),
         (FlowFilter { source_label: vec!["a in (b".into()], ..FlowFilter::default() }, "label selector"),
         (FlowFilter { node_name: vec!["a/b/c".into()], ..FlowFilter::default() }, "CLUSTER/NODE"),
+        (
+            FlowFilter { source_pod: vec!["a/shop/web-1:80".into()], ..FlowFilter::default() },
+            "NAMESPACE/NAME",
+        ),
+        (FlowFilter { source_service: vec!["a/shop/web".into()], ..FlowFilter::default() }, "NAMESPACE/NAME"),
         (FlowFilter { source_pod: vec![String::new()], ..FlowFilter::default() }, "NAMESPACE/NAME"),
     ] {
         let found = error(&filter.encode_to_vec());

@@ -44,7 +44,7 @@ fn side_flags() -> Vec<Flag> {
         side(
             ["pod", "from-pod", "to-pod"],
             None,
-            "NAMESPACE/NAME",
+            "[CLUSTER/]NAMESPACE/NAME",
             "a pod, or all pods whose names start with this text",
             Condition::Side {
                 source: |filter, value| text(&mut filter.source_pod, value),
