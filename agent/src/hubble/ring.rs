@@ -149,13 +149,18 @@ impl FlowRing {
         self.seen
     }
 
-    /// Returns the average number of flows per second during the last minute.
+    /// Returns the average number of flows per second during the last minute, or the part of it that the ring has.
     pub(super) fn rate(&self, now: SystemTime) -> f64 {
         let begin = now.checked_sub(MINUTE).unwrap_or(SystemTime::UNIX_EPOCH);
-        let recent = self.entries.iter().rev().take_while(|entry| entry.time() >= begin).count();
+        // The entries are sorted well enough, and the monitor must not wait for a scan.
+        let older = self.entries.partition_point(|entry| entry.time() < begin);
+        let begin = match self.entries.front() {
+            Some(oldest) if older == 0 && self.first > 0 => oldest.time(),
+            _ => begin,
+        };
         #[expect(clippy::cast_precision_loss, reason = "a ring has far fewer than 2^52 flows")]
-        let recent = recent as f64;
-        recent / MINUTE.as_secs_f64()
+        let recent = (self.entries.len() - older) as f64;
+        recent / now.duration_since(begin).unwrap_or(MINUTE).max(Duration::from_millis(1)).as_secs_f64()
     }
 
     /// Returns the namespaces with flows in the last hour, sorted.
@@ -271,5 +276,15 @@ mod tests {
         };
         assert_eq!(names(3599), ["a/shop"]);
         assert!(names(3600).is_empty());
+    }
+
+    #[test]
+    fn the_rate_is_right_also_if_the_ring_has_less_than_a_minute() {
+        for capacity in [20, 1000] {
+            let mut ring = FlowRing::new(capacity * FLOW_BYTES);
+            (0..200).for_each(|number| ring.push(flow(number / 2)));
+            let rate = |seconds| ring.rate(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+            assert!((rate(100) - 2.0).abs() < 0.01 && rate(200) < 0.01, "{capacity}: {}", rate(100));
+        }
     }
 }
