@@ -78,7 +78,7 @@ impl FlowReader {
         };
         match amount {
             Amount::First(number) => reader.remaining = number,
-            Amount::Last(number) => reader.position = reader.position_of_last(number, end).await,
+            Amount::Last(number) => reader.go_to_last(number, end).await,
             Amount::None | Amount::All => {}
         }
         reader
@@ -116,8 +116,8 @@ impl FlowReader {
         }
     }
 
-    /// Returns the position from which on the ring has `number` selected flows, or else that of the first.
-    async fn position_of_last(&self, number: u64, end: u64) -> u64 {
+    /// Goes to the position from which on the ring has `number` selected flows, or else to the first.
+    async fn go_to_last(&mut self, number: u64, end: u64) {
         let (mut position, mut found) = (end, 0);
         while found < number {
             let begin = position.saturating_sub(CHUNK_LEN as u64);
@@ -134,7 +134,11 @@ impl FlowReader {
             }
             yield_now().await;
         }
-        position
+        self.position = position;
+        if found == number {
+            // The client wants none of the older flows.
+            self.missed = 0;
+        }
     }
 
     fn selects(&self, flow: &Flow) -> bool {

@@ -76,7 +76,10 @@ async fn overwritten_flows_are_reported() {
     let ring = ring(1500);
     let flows = read(&ring, Selection { since: Some(at(60)), ..selection(Amount::All) }).await;
     assert_eq!(flows[..2], [-440, 500]);
+    let last = |number| read(&ring, Selection { since: Some(at(60)), ..selection(Amount::Last(number)) });
+    assert_eq!(last(1001).await[..2], [-440, 500]);
     // No flow is missing.
+    assert_eq!(last(1).await, [1499]);
     assert_eq!(read(&ring, selection(Amount::Last(2))).await, [1498, 1499]);
 }
 
