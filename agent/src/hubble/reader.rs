@@ -108,7 +108,9 @@ impl FlowReader {
             }
             let chunk = self.ring.borrow_and_update().read(self.position..self.end);
             (self.missed, self.position) = (chunk.missed, chunk.end);
-            if chunk.entries.is_empty() && self.missed == 0 {
+            if self.missed > 0 {
+                self.ring.borrow().missed.inc_by(self.missed);
+            } else if chunk.entries.is_empty() {
                 self.ring.changed().await.ok()?;
             }
             self.chunk = chunk.entries.into_iter();

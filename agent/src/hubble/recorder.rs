@@ -45,9 +45,11 @@ struct Counters {
 impl FlowRecorder {
     /// Creates a recorder with a buffer of this size, and a reader of the buffer.
     pub(crate) fn new(buffer_bytes: usize, registry: &mut Registry) -> (Self, watch::Receiver<FlowRing>) {
-        let (ring, flows) = watch::channel(FlowRing::new(buffer_bytes));
         let counters = Counters::default();
         counters.register(registry);
+        let mut ring = FlowRing::new(buffer_bytes);
+        ring.missed = counters.lost.get_or_create(&[("source", "hubble_ring_buffer".to_owned())]).clone();
+        let (ring, flows) = watch::channel(ring);
         (Self { ring, counters, ports: BTreeSet::new() }, flows)
     }
 
@@ -170,10 +172,15 @@ mod tests {
             flow.destination.as_mut().unwrap().port = port;
             flow
         };
-        let flows_to_many_ports = (1..=2000).map(port).chain([denied]).map(Arc::new);
+        let mut ping = Flow { protocol: ICMP, ..sample_flow(EventKind::Drop) };
+        if let crate::flow::FlowDetails::Packet(packet) = &mut ping.details {
+            packet.icmp_type = Some(8);
+        }
+        let flows_to_many_ports = (1..=2000).map(port).chain([denied, ping]).map(Arc::new);
         recorder.record(flows_to_many_ports.collect());
         recorder.record_lost(3);
-        assert_eq!(flows.borrow().seen(), 2001);
+        flows.borrow().missed.inc_by(4);
+        assert_eq!(flows.borrow().seen(), 2002);
         let mut text = String::new();
         encoding::text::encode(&mut text, &registry).unwrap();
         for line in [
@@ -183,6 +190,8 @@ mod tests {
             "hubble_port_distribution_total{protocol=\"TCP\",port=\"443\"} 1",
             "hubble_port_distribution_total{protocol=\"TCP\",port=\"other\"} 1000",
             "hubble_lost_events_total{source=\"perf_event_ring_buffer\"} 3",
+            "hubble_lost_events_total{source=\"hubble_ring_buffer\"} 4",
+            "hubble_icmp_total{family=\"IPv4\",type=\"EchoRequest\"} 1",
         ] {
             assert!(text.lines().any(|found| found == line), "{line} is missing in:\n{text}");
         }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::AddressName;
+use landbridge_daemon::metrics::metrics::counter::Counter;
 use landbridge_kvstore_schema::{ClusterName, ObjectName};
 
 use crate::flow::{Flow, FlowDetails, SocketDetails};
@@ -57,6 +58,8 @@ pub(crate) struct FlowRing {
     overwritten: BTreeMap<u64, u64>,
     /// Time of the last flow by cluster and namespace.
     namespaces: BTreeMap<ClusterName, BTreeMap<ObjectName, SystemTime>>,
+    /// Flows that were overwritten before a client got them, for all clients together.
+    pub(super) missed: Counter,
 }
 
 /// A part of the ring.
@@ -81,6 +84,7 @@ impl FlowRing {
             seen: 0,
             overwritten: BTreeMap::new(),
             namespaces: BTreeMap::new(),
+            missed: Counter::default(),
         }
     }
 

@@ -157,7 +157,7 @@ groups:
           command: clusterctl observe --verdict DROPPED
           runbook: docs/alerts.md#landbridgedrops
       - alert: LandbridgeFlowsLost
-        expr: rate(hubble_lost_events_total{job="landbridge-agent"}[5m]) > 0
+        expr: rate(hubble_lost_events_total{job="landbridge-agent", source="perf_event_ring_buffer"}[5m]) > 0
         for: 15m
         labels: {severity: info}
         annotations:

@@ -99,6 +99,7 @@ async fn a_follower_gets_new_flows_and_the_number_of_missed_ones() {
     });
     // 10 to 511 are gone.
     assert_eq!([seen(&slow.next().await.unwrap()), seen(&slow.next().await.unwrap())], [-502, 512]);
+    assert_eq!(ring.borrow().missed.get(), 502);
     let rest = std::iter::repeat_n((), 999);
     let mut last = 0;
     for () in rest {

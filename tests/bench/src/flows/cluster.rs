@@ -116,7 +116,7 @@ impl Cluster {
         };
         Ok(Usage {
             recorded: sum("hubble_flows_processed_total"),
-            lost: sum("hubble_lost_events_total"),
+            lost: sum("hubble_lost_events_total{source=\"perf_event_ring_buffer\"}"),
             cpu_seconds: usage::cpu_seconds(agent)?,
             memory_bytes: usage::memory_mib(agent)? * 1024.0 * 1024.0,
         })
