@@ -29,6 +29,7 @@ mod ring;
 mod tls;
 mod trace;
 mod traffic;
+mod workload;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -16,9 +16,6 @@ pub use traffic_totals::{TrafficTotals, latency_bound};
 /// Key of metadata. A client that reads several clusters sends it to each relay, which then leaves out connected clusters.
 pub const OWN_NODES_ONLY: &str = "landbridge-own-nodes-only";
 
-/// Labels from which agents take the names of workloads, the best first.
-pub const NAME_LABELS: [&str; 3] = ["app.kubernetes.io/name", "k8s-app", "app"];
-
 /// Version 1 of the node API, `landbridge.node.v1`.
 #[expect(
     unused_qualifications,

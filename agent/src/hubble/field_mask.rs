@@ -5,7 +5,7 @@ use landbridge_agent_api::hubble::flow::{Endpoint, Flow};
 type Clear = fn(&mut Flow);
 
 /// Fields that can be left out. A message such as `IP` is left out as a whole, or not at all.
-const FIELDS: [(&str, Clear); 35] = [
+const FIELDS: [(&str, Clear); 37] = [
     ("time", |flow| flow.time = None),
     ("uuid", |flow| flow.uuid.clear()),
     ("emitter", |flow| flow.emitter = None),
@@ -20,12 +20,14 @@ const FIELDS: [(&str, Clear); 35] = [
     ("source.labels", |flow| with(&mut flow.source, |source| source.labels.clear())),
     ("source.pod_name", |flow| with(&mut flow.source, |source| source.pod_name.clear())),
     ("source.cluster_name", |flow| with(&mut flow.source, |source| source.cluster_name.clear())),
+    ("source.workloads", |flow| with(&mut flow.source, |source| source.workloads.clear())),
     ("destination", |flow| flow.destination = None),
     ("destination.identity", |flow| with(&mut flow.destination, |end| end.identity = 0)),
     ("destination.namespace", |flow| with(&mut flow.destination, |end| end.namespace.clear())),
     ("destination.labels", |flow| with(&mut flow.destination, |end| end.labels.clear())),
     ("destination.pod_name", |flow| with(&mut flow.destination, |end| end.pod_name.clear())),
     ("destination.cluster_name", |flow| with(&mut flow.destination, |end| end.cluster_name.clear())),
+    ("destination.workloads", |flow| with(&mut flow.destination, |end| end.workloads.clear())),
     ("Type", |flow| flow.r#type = 0),
     ("node_name", |flow| flow.node_name.clear()),
     ("reply", |flow| flow.reply = false),

@@ -11,6 +11,7 @@ use landbridge_agent_mesh::{AddressName, NodeRef, PolicyMatch};
 use landbridge_bpf_maps::{Direction, EventKind, SocketPoint, TracePoint};
 use landbridge_kvstore_schema::NamespacedName;
 
+use super::workload::Owner;
 use crate::flow::{
     Flow, FlowDetails, FlowEndpoint, ICMP, ICMP6, PacketDetails, SCTP, SocketDetails, TCP, UDP, Verdict,
     is_by_policy,
@@ -282,8 +283,13 @@ fn endpoint(endpoint: &FlowEndpoint) -> flow::Endpoint {
         "" => format!("{}:{}", label.source(), label.key()),
         _ => label.to_string(),
     });
+    let workloads = pod.map(|pod| Owner::of(pod, endpoint)).map(|Owner { name, kind }| flow::Workload {
+        name: name.to_owned(),
+        kind: kind.unwrap_or_default().to_owned(),
+    });
     flow::Endpoint {
         id: 0,
+        workloads: workloads.into_iter().collect(),
         identity: endpoint.identity,
         namespace: pod.map(|pod| pod.namespace.to_string()).unwrap_or_default(),
         labels: labels.collect(),

@@ -8,7 +8,6 @@
 //! - Intervals begin at multiples of [`INTERVAL`] on all nodes, so that an apiserver can add them up.
 
 mod counter;
-mod workload;
 
 use std::collections::VecDeque;
 use std::pin::Pin;

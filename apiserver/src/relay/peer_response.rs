@@ -62,11 +62,12 @@ fn texts(flow: &mut Flow) -> Vec<&mut String> {
     if let Some(ip) = &mut flow.ip {
         texts.extend([&mut ip.source, &mut ip.destination]);
     }
-    for Endpoint { namespace, labels, pod_name, cluster_name, .. } in
+    for Endpoint { namespace, labels, pod_name, cluster_name, workloads, .. } in
         [&mut flow.source, &mut flow.destination].into_iter().flatten()
     {
         texts.extend([namespace, pod_name, cluster_name]);
         texts.extend(labels);
+        texts.extend(workloads.iter_mut().flat_map(|workload| [&mut workload.name, &mut workload.kind]));
     }
     for Service { name, namespace } in
         [&mut flow.source_service, &mut flow.destination_service].into_iter().flatten()

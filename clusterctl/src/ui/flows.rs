@@ -1,8 +1,7 @@
 //! Selects the flows of cards of the map. Pure.
 
 use anyhow::{Context as _, bail};
-use landbridge_agent_api::NAME_LABELS;
-use landbridge_agent_api::hubble::flow::FlowFilter;
+use landbridge_agent_api::hubble::flow::{FlowFilter, Workload};
 use landbridge_agent_api::hubble::observer::GetFlowsRequest;
 use prost::Message as _;
 
@@ -10,10 +9,11 @@ use prost::Message as _;
 const NUMBER: u64 = 60;
 
 /// The conditions for one side of a flow.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 struct Side {
     clusters: Vec<String>,
     pods: Vec<String>,
+    workloads: Vec<Workload>,
     labels: Vec<String>,
     services: Vec<String>,
     addresses: Vec<String>,
@@ -27,21 +27,13 @@ struct Side {
 pub(super) fn request(query: &str) -> anyhow::Result<GetFlowsRequest> {
     let value = |wanted: &str| {
         let mut pairs = form_urlencoded::parse(query.as_bytes());
-        pairs.find(|(name, _)| name == wanted).map(|(_, value)| sides(&value)).transpose()
+        pairs.find(|(name, _)| name == wanted).map(|(_, value)| side(&value)).transpose()
     };
-    let any = || vec![Side::default()];
-    let mut pairs = Vec::new();
-    if let Some(with) = value("with")? {
-        pairs.extend(with.iter().map(|side| (side.clone(), Side::default())));
-        pairs.extend(with.into_iter().map(|side| (Side::default(), side)));
-    } else {
-        let (from, to) = (value("from")?, value("to")?);
-        for source in from.unwrap_or_else(any) {
-            pairs.extend(to.clone().unwrap_or_else(any).into_iter().map(|to| (source.clone(), to)));
-        }
-    }
-    let whitelist = pairs.into_iter().map(|(source, destination)| filter(source, destination));
-    let whitelist = whitelist.map(|filter| filter.encode_to_vec()).collect();
+    let whitelist = match value("with")? {
+        Some(with) => vec![filter(with.clone(), Side::default()), filter(Side::default(), with)],
+        None => vec![filter(value("from")?.unwrap_or_default(), value("to")?.unwrap_or_default())],
+    };
+    let whitelist = whitelist.iter().map(FlowFilter::encode_to_vec).collect();
     // Without replies, there are more connections. It is unknown whether a dropped packet is one.
     let replies = FlowFilter { reply: vec![true], ..FlowFilter::default() };
     let blacklist = vec![replies.encode_to_vec()];
@@ -53,11 +45,13 @@ fn filter(source: Side, destination: Side) -> FlowFilter {
         node_name: [source.nodes, destination.nodes].concat(),
         source_cluster_name: source.clusters,
         source_pod: source.pods,
+        source_workload: source.workloads,
         source_label: source.labels,
         source_service: source.services,
         source_ip: source.addresses,
         destination_cluster_name: destination.clusters,
         destination_pod: destination.pods,
+        destination_workload: destination.workloads,
         destination_label: destination.labels,
         destination_service: destination.services,
         destination_ip: destination.addresses,
@@ -65,40 +59,35 @@ fn filter(source: Side, destination: Side) -> FlowFilter {
     }
 }
 
-/// Returns the conditions for a card. One of them has to match.
-fn sides(id: &str) -> anyhow::Result<Vec<Side>> {
+/// Returns the conditions for a card.
+fn side(id: &str) -> anyhow::Result<Side> {
     let unknown = || format!("{id:?} is no card of the map");
     let (kind, name) = id.split_once(':').with_context(unknown)?;
     let (cluster, name) = name.split_once('/').unwrap_or((name, ""));
     let clusters = if cluster.is_empty() { Vec::new() } else { vec![cluster.to_owned()] };
     let side = Side { clusters, ..Side::default() };
     Ok(match kind {
-        "namespace" => vec![Side { pods: vec![format!("{name}/")], ..side }],
+        "namespace" => Side { pods: vec![format!("{name}/")], ..side },
         "pod" => {
             let (namespace, workload) = name.split_once('/').with_context(unknown)?;
             if namespace.is_empty() {
-                return Ok(vec![Side { addresses: vec![workload.to_owned()], ..side }]);
+                return Ok(Side { addresses: vec![workload.to_owned()], ..side });
             }
-            let labels = NAME_LABELS.map(|key| format!("{key}={workload}")).to_vec();
-            vec![
-                Side { pods: vec![name.to_owned()], ..side.clone() },
-                Side { pods: vec![format!("{namespace}/")], labels, ..side },
-            ]
+            let workloads = vec![Workload { name: workload.to_owned(), kind: String::new() }];
+            Side { pods: vec![format!("{namespace}/")], workloads, ..side }
         }
         // The address of a service has no cluster in flows. Only the nodes of its cluster know it.
-        "service" => vec![Side {
-            services: vec![name.to_owned()],
-            nodes: vec![format!("{cluster}/")],
-            ..Side::default()
-        }],
+        "service" => {
+            Side { services: vec![name.to_owned()], nodes: vec![format!("{cluster}/")], ..Side::default() }
+        }
         "node" | "nodes" => {
             let labels = ["reserved:host", "reserved:remote-node"].map(str::to_owned).to_vec();
-            vec![Side { labels, ..side }]
+            Side { labels, ..side }
         }
         "world" if name.trim_start_matches('/').contains('/') => {
-            vec![Side { addresses: vec![name.trim_start_matches('/').to_owned()], ..side }]
+            Side { addresses: vec![name.trim_start_matches('/').to_owned()], ..side }
         }
-        "world" | "worlds" => vec![Side { labels: vec!["reserved:world".to_owned()], ..side }],
+        "world" | "worlds" => Side { labels: vec!["reserved:world".to_owned()], ..side },
         _ => bail!(unknown()),
     })
 }
@@ -115,13 +104,13 @@ mod tests {
     #[test]
     fn cards_select_their_flows() {
         let found = filters("from=pod%3Aa%2Fshop%2Fweb&to=namespace%3Ab%2Fdata");
-        assert_eq!(found.len(), 2, "by the name of the pod, or by its labels");
+        assert_eq!(found.len(), 1);
         assert_eq!(
             (&*found[0].source_pod, &*found[0].source_cluster_name),
-            (&["shop/web".to_owned()][..], &["a".to_owned()][..])
+            (&["shop/".to_owned()][..], &["a".to_owned()][..])
         );
         assert_eq!(found[0].destination_pod, ["data/"]);
-        assert!(found[1].source_label.contains(&"app=web".to_owned()));
+        assert_eq!(found[0].source_workload[0].name, "web", "a prefix would match web-admin, too");
 
         let found = filters("with=world%3A%2F%2Fworld");
         assert_eq!([&found[0].source_label, &found[1].destination_label], [&["reserved:world"]; 2]);

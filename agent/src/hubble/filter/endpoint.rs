@@ -2,10 +2,11 @@
 
 use std::net::IpAddr;
 
-use landbridge_agent_api::hubble::flow::FlowFilter;
+use landbridge_agent_api::hubble::flow::{FlowFilter, Workload};
 use landbridge_kvstore_schema::{Family, IpPrefix, NamespacedName, Prefix};
 
 use super::super::message::{Side, cluster, pod, service};
+use super::super::workload::Owner;
 use super::label_selector::LabelSelector;
 use super::{Condition, InvalidFilter};
 use crate::flow::{FlowEndpoint, ICMP, ICMP6};
@@ -19,6 +20,7 @@ struct Wanted<'a> {
     services: &'a [String],
     identities: &'a [u32],
     clusters: &'a [String],
+    workloads: &'a [Workload],
 }
 
 pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidFilter> {
@@ -30,6 +32,7 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
         services: &filter.source_service,
         identities: &filter.source_identity,
         clusters: &filter.source_cluster_name,
+        workloads: &filter.source_workload,
     };
     let destination = Wanted {
         ips: &filter.destination_ip,
@@ -39,6 +42,7 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
         services: &filter.destination_service,
         identities: &filter.destination_identity,
         clusters: &filter.destination_cluster_name,
+        workloads: &filter.destination_workload,
     };
     let mut conditions = source.conditions(Side::Source)?;
     conditions.extend(destination.conditions(Side::Destination)?);
@@ -80,8 +84,25 @@ impl Wanted<'_> {
             let is_in = move |name: &str| clusters.iter().any(|cluster| cluster == name);
             conditions.push(Box::new(move |flow| side.of(flow).and_then(cluster).is_some_and(&is_in)));
         }
+        if let Some(nameless) = self.workloads.iter().find(|workload| workload.name.is_empty()) {
+            return Err(InvalidFilter::value("workload", &nameless.kind, "use NAME or KIND/NAME"));
+        }
+        if !self.workloads.is_empty() {
+            let workloads = self.workloads.to_vec();
+            let has_owner = move |end: &FlowEndpoint| {
+                let owner = pod(end).map(|pod| Owner::of(pod, end));
+                owner.is_some_and(|owner| workloads.iter().any(|workload| is_owner(workload, owner)))
+            };
+            conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_owner)));
+        }
         Ok(conditions)
     }
+}
+
+/// If the kind of the owner is unknown, only its name counts.
+fn is_owner(wanted: &Workload, owner: Owner<'_>) -> bool {
+    wanted.name == owner.name
+        && (wanted.kind.is_empty() || owner.kind.is_none_or(|kind| kind.eq_ignore_ascii_case(&wanted.kind)))
 }
 
 /// Parses all values. `None` if there are none, so that there is no condition.

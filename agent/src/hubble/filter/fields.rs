@@ -7,15 +7,13 @@ use prost::decode_length_delimiter;
 use super::InvalidFilter;
 
 /// Filters for data that the flows do not have.
-const UNSUPPORTED: [(u32, &str); 15] = [
+const UNSUPPORTED: [(u32, &str); 13] = [
     (7, "DNS names"),
     (8, "DNS names"),
     (9, "HTTP status"),
     (18, "DNS query"),
     (21, "HTTP method"),
     (22, "HTTP path"),
-    (26, "workload"),
-    (27, "workload"),
     (28, "trace ID"),
     (31, "HTTP URL"),
     (32, "HTTP headers"),
@@ -28,7 +26,7 @@ const UNSUPPORTED: [(u32, &str); 15] = [
 const LAST: u32 = 40;
 
 /// Fields with messages, and how many fields these have.
-const NESTED: [(u32, u32); 3] = [(6, 3), (23, 9), (35, 2)];
+const NESTED: [(u32, u32); 5] = [(6, 3), (23, 9), (26, 2), (27, 2), (35, 2)];
 
 /// # Errors
 /// [`InvalidFilter`] if a field is unknown or unsupported, or the message is malformed.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use landbridge_agent_api::hubble::flow::Workload;
 use landbridge_bpf_maps::{Direction, EventKind, Reason, SocketPoint, TracePoint};
 use landbridge_kvstore_schema::{ClusterName, NamespacedName, ObjectName};
 
@@ -184,4 +185,23 @@ fn a_call_without_a_backend_has_the_service_as_its_destination() {
     let (destination_ip, destination_port) = (vec!["10.1.1.4".to_owned()], vec!["443".to_owned()]);
     let filter = FlowFilter { destination_ip, destination_port, ..FlowFilter::default() };
     assert!(parse(&filter).unwrap().matches(&call));
+}
+
+#[test]
+fn a_workload_is_selected_by_its_whole_name() {
+    for (pod, kind, expected) in [
+        ("web-7d4b9c6f5d-x2x9k", "", true),
+        ("web-7d4b9c6f5d-x2x9k", "deployment", true),
+        ("web-7d4b9c6f5d-x2x9k", "StatefulSet", false),
+        ("web-0", "StatefulSet", true),
+        ("web-admin-7d4b9c6f5d-x2x9k", "", false),
+    ] {
+        let mut flow = flow();
+        let (cluster, name) = (node().cluster, Some(NamespacedName::new("shop", pod).unwrap()));
+        flow.source.as_mut().unwrap().name =
+            Some(Arc::new(landbridge_agent_mesh::AddressName::Pod { cluster, pod: name }));
+        let source_workload = vec![Workload { name: "web".to_owned(), kind: kind.to_owned() }];
+        let filter = FlowFilter { source_workload, ..FlowFilter::default() };
+        assert_eq!(parse(&filter).unwrap().matches(&flow), expected, "{pod} {kind}");
+    }
 }

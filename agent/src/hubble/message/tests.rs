@@ -33,6 +33,7 @@ fn a_drop_has_its_reason_and_the_policies() {
     assert_eq!(found.egress_denied_by[0].name, "deny");
     let source = found.source.unwrap();
     assert_eq!((&*source.cluster_name, &*source.namespace, &*source.pod_name), ("a", "shop", "web-1"));
+    assert_eq!(source.workloads[0].name, "web");
 }
 
 #[test]

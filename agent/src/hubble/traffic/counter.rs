@@ -26,7 +26,7 @@ use landbridge_kvstore_schema::{ClusterName, IpPrefix};
 
 use super::super::message::{is_reply, protocol_name};
 use super::super::ring;
-use super::workload::{is_outside, is_pod, workload};
+use super::super::workload::{is_outside, is_pod, workload};
 use crate::flow::{Flow, FlowDetails, FlowEndpoint, PacketDetails, SocketDetails, TCP};
 
 /// Edges in a response.

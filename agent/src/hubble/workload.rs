@@ -1,6 +1,5 @@
 //! Names the workload of an address. Pure.
 
-use landbridge_agent_api::NAME_LABELS;
 use landbridge_agent_api::traffic::{Kind, Workload};
 use landbridge_agent_mesh::AddressName;
 use landbridge_bpf_maps::identity;
@@ -8,12 +7,22 @@ use landbridge_kvstore_schema::{ClusterName, NamespacedName};
 
 use crate::flow::FlowEndpoint;
 
+/// Labels with the name of a workload, the best first.
+const NAME_LABELS: [&str; 3] = ["app.kubernetes.io/name", "k8s-app", "app"];
 /// The characters that Kubernetes uses in generated names (`k8s.io/apimachinery/pkg/util/rand`).
 const GENERATED: &str = "bcdfghjklmnpqrstvwxz2456789";
 /// Length of the random part in the name of a pod.
 const RANDOM_LEN: usize = 5;
 /// Lengths of the hash in the name of a `ReplicaSet`.
 const HASH_LENS: std::ops::RangeInclusive<usize> = 6..=10;
+
+/// The workload of a pod. Agents do not know the owners of pods, so it follows from names and labels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Owner<'a> {
+    pub(super) name: &'a str,
+    /// `None` if the name of the pod does not show it.
+    pub(super) kind: Option<&'static str>,
+}
 
 /// Whether the address belongs to a pod of the mesh.
 pub(super) fn is_pod(endpoint: &FlowEndpoint) -> bool {
@@ -44,7 +53,7 @@ pub(super) fn workload(endpoint: &FlowEndpoint, cluster: &ClusterName) -> Worklo
             workload(cluster.as_str(), service.namespace.as_str(), service.name.as_str(), Kind::Service)
         }
         Some(AddressName::Pod { cluster, pod: Some(pod) }) => {
-            workload(cluster.as_str(), pod.namespace.as_str(), &pod_workload(pod, endpoint), Kind::Pod)
+            workload(cluster.as_str(), pod.namespace.as_str(), Owner::of(pod, endpoint).name, Kind::Pod)
         }
         Some(AddressName::Pod { cluster, pod: None }) => {
             workload(cluster.as_str(), "", &endpoint.address.to_string(), Kind::Pod)
@@ -52,21 +61,23 @@ pub(super) fn workload(endpoint: &FlowEndpoint, cluster: &ClusterName) -> Worklo
     }
 }
 
-/// Returns the name without the parts that controllers have generated; for other pods, the name in their labels.
-fn pod_workload(pod: &NamespacedName, endpoint: &FlowEndpoint) -> String {
-    let name = pod.name.as_str();
-    if let Some(owner) = without_random_part(name) {
-        return owner.to_owned();
+impl<'a> Owner<'a> {
+    /// Takes the name without the parts that controllers have generated; for other pods, the name in their labels.
+    pub(super) fn of(pod: &'a NamespacedName, endpoint: &'a FlowEndpoint) -> Self {
+        let name = pod.name.as_str();
+        let label = |key: &&str| {
+            let label = endpoint.labels().find(|label| label.key() == *key && !label.value().is_empty())?;
+            Some(label.value())
+        };
+        without_random_part(name).unwrap_or_else(|| Self {
+            name: NAME_LABELS.iter().find_map(label).unwrap_or_else(|| without_number(name)),
+            kind: None,
+        })
     }
-    let label = |key: &&str| {
-        let label = endpoint.labels().find(|label| label.key() == *key && !label.value().is_empty())?;
-        Some(label.value().to_owned())
-    };
-    NAME_LABELS.iter().find_map(label).unwrap_or_else(|| without_number(name).to_owned())
 }
 
-/// Returns the name of the Deployment, `DaemonSet` or Job of a pod.
-fn without_random_part(name: &str) -> Option<&str> {
+/// Returns the Deployment, `DaemonSet` or Job of a pod.
+fn without_random_part(name: &str) -> Option<Owner<'_>> {
     let is_generated = |part: &str| part.chars().all(|char| GENERATED.contains(char));
     let (owner, random) = name.rsplit_once('-')?;
     if random.len() != RANDOM_LEN || !is_generated(random) || owner.is_empty() {
@@ -75,7 +86,10 @@ fn without_random_part(name: &str) -> Option<&str> {
     let deployment = owner.rsplit_once('-').filter(|(deployment, hash)| {
         !deployment.is_empty() && HASH_LENS.contains(&hash.len()) && is_generated(hash)
     });
-    Some(deployment.map_or(owner, |(deployment, _)| deployment))
+    Some(match deployment {
+        Some((name, _)) => Owner { name, kind: Some("Deployment") },
+        None => Owner { name: owner, kind: None },
+    })
 }
 
 /// Returns the name of the `StatefulSet` of a pod.
