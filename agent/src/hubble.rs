@@ -206,6 +206,7 @@ impl HubbleServer {
         let observer = ObserverService {
             node: Arc::clone(&self.node),
             ring: self.ring.clone(),
+            view: self.view.clone(),
             started_at: Instant::now(),
             clients: ClientLimit::new(),
         };

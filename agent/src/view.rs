@@ -114,6 +114,7 @@ pub(crate) enum Query {
     Endpoints { reply: Reply<Vec<EndpointStatus>> },
     Names { query: NameQuery, reply: Reply<Names> },
     ClusterNodes { reply: Reply<Vec<MeshNode>> },
+    NodeLabels { reply: Reply<Labels> },
     DatapathStats { reply: Reply<DatapathStats> },
     StaleConnections { connections: Vec<ServiceConnection>, reply: Reply<Vec<bool>> },
     ServiceAddress { service: NamespacedName, port: u16, reply: Reply<ServiceAddress> },
@@ -167,6 +168,11 @@ impl NodeView {
     /// Returns the nodes of this cluster, including this node.
     pub(crate) async fn cluster_nodes(&self) -> Result<Vec<MeshNode>, QueryError> {
         self.send(|reply| Query::ClusterNodes { reply }).await
+    }
+
+    /// Returns the labels of this node.
+    pub(crate) async fn node_labels(&self) -> Result<Labels, QueryError> {
+        self.send(|reply| Query::NodeLabels { reply }).await
     }
 
     pub(crate) async fn datapath_stats(&self) -> Result<DatapathStats, QueryError> {
@@ -225,6 +231,7 @@ impl Query {
             Self::Endpoints { reply } => drop(reply.send(Ok(state.endpoints()))),
             Self::Names { query, reply } => drop(reply.send(Ok(state.names(query)))),
             Self::ClusterNodes { reply } => drop(reply.send(Ok(state.mesh.cluster_nodes()))),
+            Self::NodeLabels { reply } => drop(reply.send(Ok(state.mesh.node_labels()))),
             Self::DatapathStats { reply } => {
                 drop(reply.send(state.datapath.stats().map_err(QueryError::from)));
             }

@@ -16,9 +16,11 @@ use std::fmt::{self, Display};
 
 use landbridge_agent_api::hubble::flow::{EventTypeFilter, FlowFilter, NetworkInterface, TcpFlags};
 use landbridge_agent_mesh::NodeRef;
+use landbridge_kvstore_schema::Labels;
 use prost::Message;
 use rustix::net::{AddressFamily, SocketType, netdevice};
 
+use self::label_selector::LabelSelector;
 use super::message::{self, direction, event_type, ip_version, packet, tcp_flags, uuid, verdict};
 use crate::flow::{Flow, ICMP, ICMP6, SCTP, TCP, UDP, Verdict};
 
@@ -63,11 +65,12 @@ impl Filters {
         whitelist: &[Vec<u8>],
         blacklist: &[Vec<u8>],
         node: &NodeRef,
+        node_labels: &Labels,
     ) -> Result<Self, InvalidFilter> {
         let parse = |encoded: &Vec<u8>| {
             fields::check(encoded)?;
             let filter = FlowFilter::decode(&encoded[..]).map_err(|_| InvalidFilter::Malformed)?;
-            conditions(filter, node)
+            conditions(filter, node, node_labels)
         };
         Ok(Self {
             whitelist: whitelist.iter().map(parse).collect::<Result<_, _>>()?,
@@ -82,13 +85,22 @@ impl Filters {
     }
 }
 
+/// Whether an encoded filter needs the labels of this node.
+pub(super) fn needs_node_labels(filter: &[u8]) -> bool {
+    FlowFilter::decode(filter).is_ok_and(|filter| !filter.node_labels.is_empty())
+}
+
 impl fmt::Debug for Filters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Filters").finish_non_exhaustive()
     }
 }
 
-fn conditions(filter: FlowFilter, node: &NodeRef) -> Result<Vec<Condition>, InvalidFilter> {
+fn conditions(
+    filter: FlowFilter,
+    node: &NodeRef,
+    node_labels: &Labels,
+) -> Result<Vec<Condition>, InvalidFilter> {
     let mut conditions = endpoint::conditions(&filter)?;
     // Adds a condition unless the filter has no values for it.
     let mut add = |is_used: bool, condition: Condition| {
@@ -101,6 +113,10 @@ fn conditions(filter: FlowFilter, node: &NodeRef) -> Result<Vec<Condition>, Inva
         node_name.iter().map(|pattern| matches_node(pattern, node)).collect::<Result<Vec<_>, _>>()?;
     let is_here = is_here.contains(&true);
     add(!node_name.is_empty(), Box::new(move |_| is_here));
+    let selectors =
+        filter.node_labels.iter().map(|text| LabelSelector::parse(text)).collect::<Result<Vec<_>, _>>()?;
+    let is_selected = selectors.iter().any(|selector| selector.matches(|| node_labels.iter()));
+    add(!selectors.is_empty(), Box::new(move |_| is_selected));
     let protocols =
         protocol.iter().map(|name| protocol_numbers(name)).collect::<Result<Vec<_>, _>>()?.concat();
     add(!protocol.is_empty(), Box::new(move |flow| protocols.contains(&flow.protocol)));

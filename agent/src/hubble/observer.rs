@@ -14,20 +14,23 @@ use landbridge_agent_api::hubble::observer::{
     ServerStatusResponse,
 };
 use landbridge_agent_mesh::NodeRef;
+use landbridge_kvstore_schema::Labels;
 use prost::Message;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::clients::ClientLimit;
 use super::field_mask::FieldMask;
-use super::filter::Filters;
+use super::filter::{Filters, needs_node_labels};
 use super::message::message;
 use super::reader::{Amount, FlowReader, Item, Selection};
 use super::ring::FlowRing;
+use crate::view::NodeView;
 
 pub(super) struct ObserverService {
     pub(super) node: Arc<NodeRef>,
     pub(super) ring: watch::Receiver<FlowRing>,
+    pub(super) view: NodeView,
     pub(super) started_at: Instant,
     pub(super) clients: ClientLimit,
 }
@@ -44,8 +47,15 @@ impl Observer for ObserverService {
         &self,
         request: Request<GetFlowsRequest>,
     ) -> Result<Response<Self::GetFlowsStream>, Status> {
-        let selection = selection(request.get_ref(), &self.node)?;
         let client = self.clients.admit()?;
+        let GetFlowsRequest { whitelist, blacklist, .. } = request.get_ref();
+        // Other requests do not wait for the reconciler.
+        let node_labels = if whitelist.iter().chain(blacklist).any(|filter| needs_node_labels(filter)) {
+            self.view.node_labels().await.map_err(|error| Status::unavailable(error.to_string()))?
+        } else {
+            Labels::default()
+        };
+        let selection = selection(request.get_ref(), &self.node, &node_labels)?;
         let reader = FlowReader::new(self.ring.clone(), selection).await;
         let mask = request.into_inner().field_mask.unwrap_or_default();
         let (mask, node) = (FieldMask::new(&mask.paths), Arc::clone(&self.node));
@@ -104,7 +114,7 @@ impl Observer for ObserverService {
     }
 }
 
-fn selection(request: &GetFlowsRequest, node: &NodeRef) -> Result<Selection, Status> {
+fn selection(request: &GetFlowsRequest, node: &NodeRef, node_labels: &Labels) -> Result<Selection, Status> {
     let GetFlowsRequest { number, follow, first, since, until, whitelist, blacklist, .. } = request;
     if *follow && *first {
         return Err(Status::invalid_argument("first and follow exclude each other: remove one"));
@@ -116,7 +126,7 @@ fn selection(request: &GetFlowsRequest, node: &NodeRef) -> Result<Selection, Sta
         let time = time.map(SystemTime::try_from).transpose();
         time.map_err(|error| Status::invalid_argument(format!("invalid time: {error}")))
     };
-    let filters = Filters::parse(whitelist, blacklist, node);
+    let filters = Filters::parse(whitelist, blacklist, node, node_labels);
     Ok(Selection {
         filters: filters.map_err(|error| Status::invalid_argument(error.to_string()))?,
         since: time(since)?,
@@ -160,7 +170,8 @@ mod tests {
         let (_ring, flows) = watch::channel(FlowRing::new(1 << 20));
         let node = NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a1").unwrap() };
         let (started_at, clients) = (Instant::now(), ClientLimit::new());
-        let service = ObserverService { node: Arc::new(node), ring: flows, started_at, clients };
+        let (view, _) = NodeView::new(watch::channel(crate::view::SyncStatus::default()).1);
+        let service = ObserverService { node: Arc::new(node), ring: flows, view, started_at, clients };
         let follow = || Request::new(GetFlowsRequest { follow: true, ..GetFlowsRequest::default() });
         let mut followers = Vec::new();
         for _ in 0..MAX_CLIENTS {

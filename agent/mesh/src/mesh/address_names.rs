@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use landbridge_kvstore_schema::{ClusterName, IpOrPrefix, IpPrefix, Labels, NamespacedName, NumericIdentity};
+use landbridge_kvstore_schema::{
+    ClusterName, IpOrPrefix, IpPrefix, Label, Labels, NamespacedName, NumericIdentity,
+};
 
 use super::Mesh;
 use crate::policy::{PolicyExplanation, PolicyLookup};
@@ -87,6 +89,12 @@ impl Mesh {
     /// Returns the labels of a pod's identity.
     pub fn identity_labels(&self, identity: u32) -> Option<&Labels> {
         self.clusters().find_map(|(_, records)| records.identities().get(&NumericIdentity(identity)))
+    }
+
+    /// Returns the labels of this node.
+    pub fn node_labels(&self) -> Labels {
+        let labels = self.own_node().into_iter().flat_map(|node| &node.labels);
+        labels.filter_map(|(key, value)| Label::new("k8s", key, value).ok()).collect()
     }
 
     /// Returns the nodes of this cluster, including this node.

@@ -62,7 +62,7 @@ impl Wanted<'_> {
         }
         if let Some(selectors) = parse(self.labels, LabelSelector::parse)? {
             let is_selected =
-                move |end: &FlowEndpoint| selectors.iter().any(|selector| selector.matches(end));
+                move |end: &FlowEndpoint| selectors.iter().any(|selector| selector.matches(|| end.labels()));
             conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&is_selected)));
         }
         if let Some(ports) = parse(self.ports, port)? {

@@ -7,7 +7,7 @@ use prost::decode_length_delimiter;
 use super::InvalidFilter;
 
 /// Filters for data that the flows do not have.
-const UNSUPPORTED: [(u32, &str); 13] = [
+const UNSUPPORTED: [(u32, &str); 12] = [
     (7, "DNS names"),
     (8, "DNS names"),
     (9, "HTTP status"),
@@ -18,7 +18,6 @@ const UNSUPPORTED: [(u32, &str); 13] = [
     (31, "HTTP URL"),
     (32, "HTTP headers"),
     (34, "translated source address"),
-    (36, "node labels"),
     (39, "IP trace ID"),
     (999, "support for CEL expressions"),
 ];

@@ -5,7 +5,6 @@
 use landbridge_kvstore_schema::Label;
 
 use super::InvalidFilter;
-use crate::flow::FlowEndpoint;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LabelSelector(Vec<Requirement>);
@@ -30,10 +29,10 @@ impl LabelSelector {
         requirements.map(Self).ok_or_else(invalid)
     }
 
-    pub(super) fn matches(&self, endpoint: &FlowEndpoint) -> bool {
-        self.0.iter().all(|requirement| {
-            endpoint.labels().any(|label| requirement.is_about(label)) != requirement.is_negated
-        })
+    pub(super) fn matches<'a, L: Iterator<Item = Label<'a>>>(&self, labels: impl Fn() -> L) -> bool {
+        self.0
+            .iter()
+            .all(|requirement| labels().any(|label| requirement.is_about(label)) != requirement.is_negated)
     }
 }
 

@@ -15,7 +15,11 @@ fn node() -> NodeRef {
 }
 
 fn parse(filter: &FlowFilter) -> Result<Filters, InvalidFilter> {
-    Filters::parse(&[filter.encode_to_vec()], &[], &node())
+    parse_lists(&[filter.encode_to_vec()], &[])
+}
+
+fn parse_lists(whitelist: &[Vec<u8>], blacklist: &[Vec<u8>]) -> Result<Filters, InvalidFilter> {
+    Filters::parse(whitelist, blacklist, &node(), &"k8s:zone=west;".parse().unwrap())
 }
 
 /// A packet from `shop/web-1` in cluster `a` with the labels `app=web` and `tier=front` to port 443 of a service.
@@ -35,7 +39,7 @@ fn flow() -> Flow {
 #[test]
 fn each_field_selects_flows() {
     type Set = fn(&mut FlowFilter, String);
-    let cases: [(&str, Set, &[&str], &[&str]); 13] = [
+    let cases: [(&str, Set, &[&str], &[&str]); 14] = [
         (
             "source_ip",
             |f, v| f.source_ip.push(v),
@@ -79,6 +83,7 @@ fn each_field_selects_flows() {
             &["n1.example", "paris/", "paris/n*", "*/n1*ample", "*1*", "/n1.example"],
             &["n1", "rome/*", "paris/*2", "n1.example*x"],
         ),
+        ("node_labels", |f, v| f.node_labels.push(v), &["zone=west", "!gpu"], &["zone=east", "app"]),
         ("source_identity", |f, v| f.source_identity.push(v.parse().unwrap()), &["65800"], &["2"]),
         ("drop_reason", |f, v| f.drop_reason_desc.push(v.parse().unwrap()), &[], &["133"]),
     ];
@@ -136,7 +141,7 @@ fn a_flow_must_match_the_whitelist_and_not_the_blacklist() {
     let [this, other] = ["443", "80"].map(|port| by_port(port).encode_to_vec());
     let matches = |whitelist: &[&Vec<u8>], blacklist: &[&Vec<u8>]| {
         let owned = |list: &[&Vec<u8>]| list.iter().map(|filter| (*filter).clone()).collect::<Vec<_>>();
-        Filters::parse(&owned(whitelist), &owned(blacklist), &node()).unwrap().matches(&flow())
+        parse_lists(&owned(whitelist), &owned(blacklist)).unwrap().matches(&flow())
     };
     assert!(matches(&[], &[]) && matches(&[&other, &this], &[]) && matches(&[], &[&other]));
     assert!(!matches(&[&other], &[]) && !matches(&[], &[&this]) && !matches(&[&this], &[&other, &this]));
@@ -145,7 +150,7 @@ fn a_flow_must_match_the_whitelist_and_not_the_blacklist() {
 #[test]
 fn filters_that_cannot_be_evaluated_are_refused() {
     let error = |encoded: &[u8]| {
-        let unparsed = Filters::parse(&[], &[encoded.to_vec()], &node());
+        let unparsed = parse_lists(&[], &[encoded.to_vec()]);
         unparsed.expect_err("the filter is invalid").to_string()
     };
     // Field 41 with the text "x", field 7 likewise, field 6 with an unknown field 4, and a text that is too short.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landbridge_agent_mesh::NodeRef;
 use landbridge_bpf_maps::EventKind;
-use landbridge_kvstore_schema::{ClusterName, ObjectName};
+use landbridge_kvstore_schema::{ClusterName, Labels, ObjectName};
 use tokio::time::timeout;
 
 use super::super::ring::FLOW_BYTES;
@@ -29,7 +29,7 @@ fn ring(seconds: u64) -> watch::Sender<FlowRing> {
 
 fn selection(amount: Amount) -> Selection {
     let node = NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a1").unwrap() };
-    let filters = Filters::parse(&[], &[], &node).unwrap();
+    let filters = Filters::parse(&[], &[], &node, &Labels::default()).unwrap();
     Selection { filters, since: None, until: None, amount, follow: false }
 }
 
