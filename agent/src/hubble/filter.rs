@@ -27,6 +27,10 @@ use crate::flow::{Flow, ICMP, ICMP6, SCTP, TCP, UDP, Verdict};
 const IGMP: u8 = 2;
 const VRRP: u8 = 112;
 
+/// Filters and their values in a request. Each can cost time for each flow of the ring.
+const MAX_FILTERS: usize = 64;
+const MAX_VALUES: usize = 512;
+
 type Condition = Box<dyn Fn(&Flow) -> bool + Send + Sync>;
 
 /// Selects the flows that a client gets.
@@ -48,6 +52,8 @@ pub(super) enum InvalidFilter {
     Value { what: &'static str, value: String, reason: String },
     #[error("a filter is not a valid message")]
     Malformed,
+    #[error("the request has more than {MAX_FILTERS} filters or {MAX_VALUES} values in them: use fewer")]
+    TooMany,
 }
 
 impl InvalidFilter {
@@ -67,8 +73,11 @@ impl Filters {
         node: &NodeRef,
         node_labels: &Labels,
     ) -> Result<Self, InvalidFilter> {
+        let values = whitelist.iter().chain(blacklist).map(|encoded| fields::check(encoded));
+        if values.sum::<Result<usize, _>>()? > MAX_VALUES || whitelist.len() + blacklist.len() > MAX_FILTERS {
+            return Err(InvalidFilter::TooMany);
+        }
         let parse = |encoded: &Vec<u8>| {
-            fields::check(encoded)?;
             let filter = FlowFilter::decode(&encoded[..]).map_err(|_| InvalidFilter::Malformed)?;
             conditions(filter, node, node_labels)
         };

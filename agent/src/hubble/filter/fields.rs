@@ -27,10 +27,14 @@ const LAST: u32 = 40;
 /// Fields with messages, and how many fields these have.
 const NESTED: [(u32, u32); 5] = [(6, 3), (23, 9), (26, 2), (27, 2), (35, 2)];
 
+/// Returns the number of values in the filter. Each part of a label selector is one.
+///
 /// # Errors
 /// [`InvalidFilter`] if a field is unknown or unsupported, or the message is malformed.
-pub(super) fn check(filter: &[u8]) -> Result<(), InvalidFilter> {
+pub(super) fn check(filter: &[u8]) -> Result<usize, InvalidFilter> {
+    let mut values = 0;
     for (number, content) in fields(filter).ok_or(InvalidFilter::Malformed)? {
+        values += content.split(|byte| *byte == b',').count();
         if let Some((_, name)) = UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == number) {
             return Err(InvalidFilter::Unsupported(name));
         }
@@ -44,7 +48,7 @@ pub(super) fn check(filter: &[u8]) -> Result<(), InvalidFilter> {
             }
         }
     }
-    Ok(())
+    Ok(values)
 }
 
 /// Splits a message into numbers and contents of its fields. Fields with a fixed length have no content.

@@ -210,3 +210,12 @@ fn a_workload_is_selected_by_its_whole_name() {
         assert_eq!(parse(&filter).unwrap().matches(&flow), expected, "{pod} {kind}");
     }
 }
+
+#[test]
+fn a_request_has_a_limited_number_of_filters() {
+    let by_uuid = FlowFilter { uuid: vec!["x".to_owned()], ..FlowFilter::default() }.encode_to_vec();
+    assert!(parse_lists(&vec![by_uuid.clone(); MAX_FILTERS], &[]).is_ok());
+    assert_eq!(parse_lists(&[], &vec![by_uuid; MAX_FILTERS + 1]).unwrap_err(), InvalidFilter::TooMany);
+    let long = FlowFilter { source_label: vec![["!a"; MAX_VALUES + 1].join(",")], ..FlowFilter::default() };
+    assert_eq!(parse(&long).unwrap_err(), InvalidFilter::TooMany);
+}
