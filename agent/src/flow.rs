@@ -35,6 +35,12 @@ pub(crate) const ICMP: u8 = 1;
 pub(crate) const ICMP6: u8 = 58;
 pub(crate) const SCTP: u8 = 132;
 
+/// Observation points of arriving packets. They are reported only while a subscriber of the monitor wants them.
+pub(crate) const ARRIVALS: [TracePoint; 5] = {
+    use TracePoint::{FromEndpoint, FromHost, FromNetwork, FromOverlay, FromStack};
+    [FromEndpoint, FromHost, FromNetwork, FromOverlay, FromStack]
+};
+
 /// Flags of a packet that created its connection's entry.
 const OPENS_TRACKED: u8 = Event::OPENS | Event::TRACKED;
 

@@ -16,13 +16,14 @@ use std::fmt::{self, Display};
 
 use landbridge_agent_api::hubble::flow::{EventTypeFilter, FlowFilter, NetworkInterface, TcpFlags};
 use landbridge_agent_mesh::NodeRef;
+use landbridge_bpf_maps::{EventKind, TracePoint};
 use landbridge_kvstore_schema::Labels;
 use prost::Message;
 use rustix::net::{AddressFamily, SocketType, netdevice};
 
 use self::label_selector::LabelSelector;
 use super::message::{self, direction, event_type, ip_version, packet, tcp_flags, uuid, verdict};
-use crate::flow::{Flow, ICMP, ICMP6, SCTP, TCP, UDP, Verdict};
+use crate::flow::{ARRIVALS, Flow, ICMP, ICMP6, SCTP, TCP, UDP, Verdict};
 
 const IGMP: u8 = 2;
 const VRRP: u8 = 112;
@@ -77,13 +78,19 @@ impl Filters {
         if values.sum::<Result<usize, _>>()? > MAX_VALUES || whitelist.len() + blacklist.len() > MAX_FILTERS {
             return Err(InvalidFilter::TooMany);
         }
-        let parse = |encoded: &Vec<u8>| {
+        let parse = |encoded: &Vec<u8>, is_wanted: bool| {
             let filter = FlowFilter::decode(&encoded[..]).map_err(|_| InvalidFilter::Malformed)?;
+            // Clients also ask for such types among others, or exclude them. That has the expected result.
+            let missing =
+                filter.event_type.iter().map(|wanted| missing_type(*wanted)).collect::<Option<Vec<_>>>();
+            if let Some([missing, ..]) = missing.as_deref().filter(|_| is_wanted) {
+                return Err(InvalidFilter::Unsupported(missing));
+            }
             conditions(filter, node, node_labels)
         };
         Ok(Self {
-            whitelist: whitelist.iter().map(parse).collect::<Result<_, _>>()?,
-            blacklist: blacklist.iter().map(parse).collect::<Result<_, _>>()?,
+            whitelist: whitelist.iter().map(|filter| parse(filter, true)).collect::<Result<_, _>>()?,
+            blacklist: blacklist.iter().map(|filter| parse(filter, false)).collect::<Result<_, _>>()?,
         })
     }
 
@@ -157,6 +164,18 @@ fn conditions(
 /// Whether a flow is a reply. As in Cilium, a dropped packet counts as none if it is not known.
 fn is_reply(flow: &Flow) -> Option<bool> {
     message::is_reply(flow).or((flow.verdict == Verdict::Dropped).then_some(false))
+}
+
+/// Describes a type of events that the ring never has. `None` for all others.
+fn missing_type(wanted: EventTypeFilter) -> Option<&'static str> {
+    let is_arrival = |point: TracePoint| wanted.match_sub_type && point as i32 == wanted.sub_type;
+    match EventKind::ALL.into_iter().find(|kind| *kind as i32 == wanted.r#type) {
+        Some(EventKind::Trace) if ARRIVALS.into_iter().any(is_arrival) => {
+            Some("traces of arriving packets (`landbridge-agent monitor --arrivals` shows them)")
+        }
+        None if wanted.r#type != 0 => Some("other types than drop, trace, policy-verdict and trace-sock"),
+        _ => None,
+    }
 }
 
 fn has_type(flow: &Flow, wanted: EventTypeFilter) -> bool {

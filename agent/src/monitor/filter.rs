@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use landbridge_agent_api::v1::MonitorRequest;
 use landbridge_agent_mesh::AddressName;
-use landbridge_bpf_maps::{EventKind, TracePoint};
+use landbridge_bpf_maps::EventKind;
 
 use super::wire::type_name;
-use crate::flow::{Flow, FlowDetails, FlowEndpoint, Verdict};
+use crate::flow::{ARRIVALS, Flow, FlowDetails, FlowEndpoint, Verdict};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FlowFilter {
@@ -91,9 +91,8 @@ const fn verdicts_of(kind: EventKind) -> &'static [Verdict] {
 }
 
 pub(super) fn is_arrival(flow: &Flow) -> bool {
-    use TracePoint::{FromEndpoint, FromHost, FromNetwork, FromOverlay, FromStack};
     let FlowDetails::Packet(packet) = &flow.details else { return false };
-    matches!(packet.trace_point, Some(FromEndpoint | FromHost | FromNetwork | FromOverlay | FromStack))
+    packet.trace_point.is_some_and(|point| ARRIVALS.contains(&point))
 }
 
 #[cfg(test)]
@@ -101,7 +100,7 @@ pub(super) mod tests {
     use std::net::Ipv4Addr;
     use std::time::SystemTime;
 
-    use landbridge_bpf_maps::Direction;
+    use landbridge_bpf_maps::{Direction, TracePoint};
     use landbridge_kvstore_schema::{ClusterName, NamespacedName};
 
     use super::*;

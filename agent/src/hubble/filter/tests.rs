@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use landbridge_agent_api::hubble::flow::Workload;
-use landbridge_bpf_maps::{Direction, EventKind, Reason, SocketPoint, TracePoint};
+use landbridge_bpf_maps::{Direction, Reason, SocketPoint};
 use landbridge_kvstore_schema::{ClusterName, NamespacedName, ObjectName};
 
 use super::*;
@@ -112,7 +112,7 @@ fn packets_are_selected_by_type_flags_and_verdict() {
         (types(event(4, None)), true),
         (types(event(4, Some(4))), true),
         (types(event(4, Some(0))), false),
-        (types(event(129, None)), false),
+        (FlowFilter { event_type: vec![event(129, None), event(1, None)], ..FlowFilter::default() }, false),
         (flags(syn), true),
         (flags(TcpFlags { rst: true, ..syn }), false),
         (FlowFilter { verdict: vec![1, 2], ..FlowFilter::default() }, true),
@@ -124,6 +124,11 @@ fn packets_are_selected_by_type_flags_and_verdict() {
         (FlowFilter::default(), true),
     ] {
         assert_eq!(parse(&filter).unwrap().matches(&flow()), expected, "{filter:?}");
+    }
+    for (wanted, expected) in [(event(129, None), "no other types"), (event(4, Some(5)), "arriving packets")]
+    {
+        assert!(parse(&types(wanted)).unwrap_err().to_string().contains(expected));
+        assert!(parse_lists(&[], &[types(wanted).encode_to_vec()]).is_ok());
     }
     let denied = Flow {
         verdict: Verdict::Dropped,
