@@ -17,6 +17,7 @@ mod faults;
 mod field_mask;
 mod filter;
 mod health;
+mod interfaces;
 mod load;
 mod map_service;
 mod message;

@@ -14,14 +14,14 @@ mod label_selector;
 
 use std::fmt::{self, Display};
 
-use landbridge_agent_api::hubble::flow::{EventTypeFilter, FlowFilter, NetworkInterface, TcpFlags};
+use landbridge_agent_api::hubble::flow::{EventTypeFilter, FlowFilter, TcpFlags};
 use landbridge_agent_mesh::NodeRef;
 use landbridge_bpf_maps::{EventKind, TracePoint};
 use landbridge_kvstore_schema::Labels;
 use prost::Message;
-use rustix::net::{AddressFamily, SocketType, netdevice};
 
 use self::label_selector::LabelSelector;
+use super::interfaces::interface_index;
 use super::message::{self, direction, event_type, ip_version, packet, tcp_flags, uuid, verdict};
 use crate::flow::{ARRIVALS, Flow, ICMP, ICMP6, SCTP, TCP, UDP, Verdict};
 
@@ -218,16 +218,6 @@ fn protocol_numbers(name: &str) -> Result<Vec<u8>, InvalidFilter> {
             return Err(InvalidFilter::value("protocol", name, reason));
         }
     })
-}
-
-/// Returns the index of an interface of this node. `None` if it does not exist.
-fn interface_index(wanted: &NetworkInterface) -> Option<u32> {
-    if wanted.name.is_empty() {
-        return Some(wanted.index);
-    }
-    let socket = rustix::net::socket(AddressFamily::UNIX, SocketType::DGRAM, None).ok()?;
-    let index = netdevice::name_to_index(&socket, &wanted.name).ok()?;
-    (wanted.index == 0 || wanted.index == index).then_some(index)
 }
 
 /// Whether a node has a name such as `paris/node-1`. `*` stands for any text, and a missing part for any name.

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use futures_util::stream::{self, Stream};
+use futures_util::stream::{self, Stream, StreamExt};
 use landbridge_agent_api::hubble::flow::{LostEvent, LostEventSource};
 use landbridge_agent_api::hubble::observer::get_flows_response::ResponseTypes;
 use landbridge_agent_api::hubble::observer::observer_server::Observer;
@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status};
 use super::clients::ClientLimit;
 use super::field_mask::FieldMask;
 use super::filter::{Filters, needs_node_labels};
+use super::interfaces::InterfaceNames;
 use super::message::message;
 use super::reader::{Amount, FlowReader, Item, Selection};
 use super::ring::FlowRing;
@@ -59,11 +60,11 @@ impl Observer for ObserverService {
         let reader = FlowReader::new(self.ring.clone(), selection).await;
         let mask = request.into_inner().field_mask.unwrap_or_default();
         let (mask, node) = (FieldMask::new(&mask.paths), Arc::clone(&self.node));
-        let state = (reader, mask, node, client);
-        let responses = stream::unfold(state, |(mut reader, mask, node, client)| async {
-            let item = reader.next().await?;
-            Some((Ok(response(item, &mask, &node)), (reader, mask, node, client)))
+        let mut interfaces = InterfaceNames::default();
+        let items = stream::unfold((reader, client), |(mut reader, client)| async {
+            Some((reader.next().await?, (reader, client)))
         });
+        let responses = items.map(move |item| Ok(response(item, &mask, &node, &mut interfaces)));
         Ok(Response::new(Box::pin(responses)))
     }
 
@@ -141,7 +142,12 @@ fn selection(request: &GetFlowsRequest, node: &NodeRef, node_labels: &Labels) ->
     })
 }
 
-fn response(item: Item, mask: &FieldMask, node: &NodeRef) -> GetFlowsResponse {
+fn response(
+    item: Item,
+    mask: &FieldMask,
+    node: &NodeRef,
+    interfaces: &mut InterfaceNames,
+) -> GetFlowsResponse {
     let lost = |source: LostEventSource, num_events_lost| {
         ResponseTypes::LostEvents(LostEvent { source: source.into(), num_events_lost }.encode_to_vec())
     };
@@ -149,6 +155,9 @@ fn response(item: Item, mask: &FieldMask, node: &NodeRef) -> GetFlowsResponse {
         Item::Flow(flow) => {
             let mut message = message(&flow, node);
             mask.apply(&mut message);
+            if let Some(interface) = &mut message.interface {
+                interface.name = interfaces.get(interface.index);
+            }
             (flow.time, ResponseTypes::Flow(message.encode_to_vec()))
         }
         Item::Lost(events) => (events.time, lost(LostEventSource::PerfEventRingBuffer, events.count)),

@@ -1,0 +1,38 @@
+//! Names and indexes of this node's interfaces. Flows have only the index.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+
+use landbridge_agent_api::hubble::flow::NetworkInterface;
+use rustix::net::{AddressFamily, SocketType, netdevice};
+
+/// Names that one client remembers. Interfaces come and go with pods.
+const MAX_NAMES: usize = 1024;
+
+/// Finds the names of interfaces, each only once.
+#[derive(Debug, Default)]
+pub(super) struct InterfaceNames(BTreeMap<u32, String>);
+
+impl InterfaceNames {
+    /// Returns the name. It is empty if the interface no longer exists.
+    pub(super) fn get(&mut self, index: u32) -> String {
+        if self.0.len() >= MAX_NAMES {
+            self.0.clear();
+        }
+        let find = || netdevice::index_to_name(socket()?, index).ok();
+        self.0.entry(index).or_insert_with(|| find().unwrap_or_default()).clone()
+    }
+}
+
+/// Returns the index of an interface. `None` if it does not exist.
+pub(super) fn interface_index(wanted: &NetworkInterface) -> Option<u32> {
+    if wanted.name.is_empty() {
+        return Some(wanted.index);
+    }
+    let index = netdevice::name_to_index(socket()?, &wanted.name).ok()?;
+    (wanted.index == 0 || wanted.index == index).then_some(index)
+}
+
+fn socket() -> Option<OwnedFd> {
+    rustix::net::socket(AddressFamily::UNIX, SocketType::DGRAM, None).ok()
+}
