@@ -4,6 +4,7 @@
 //! conditions, too. `--not` turns the next filter round, so that the order of flags matters.
 
 mod flags;
+mod namespaces;
 
 use std::fmt::Display;
 
@@ -13,6 +14,7 @@ use landbridge_agent_api::hubble::flow::FlowFilter;
 use prost::Message;
 
 use self::flags::{Condition, Outcome, Use, flags};
+use self::namespaces::Namespaces;
 
 const HEADING: &str = "Filters";
 const NOT: &str = "not";
@@ -30,6 +32,8 @@ pub(super) struct Filters {
 struct Sides {
     one: FlowFilter,
     other: Option<FlowFilter>,
+    /// For each [`Use`].
+    namespaces: [Namespaces; 3],
 }
 
 impl Filters {
@@ -68,13 +72,23 @@ impl Filters {
             let applied = sides.apply(&flag.condition, use_of, &value);
             applied.map_err(|reason| invalid(format_args!("--{name}: invalid value {value:?}, {reason}")))?;
         }
-        if is_negated { Err(invalid("--not: add a filter after it")) } else { Ok(filters) }
+        if is_negated {
+            return Err(invalid("--not: add a filter after it"));
+        }
+        for sides in filters.hidden.iter_mut().chain([&mut filters.shown]) {
+            sides.apply_namespaces().map_err(invalid)?;
+        }
+        Ok(filters)
     }
 }
 
 impl Sides {
     fn apply(&mut self, condition: &Condition, use_of: Use, value: &str) -> Outcome {
         match (condition, use_of) {
+            (Condition::Namespace, _) => {
+                self.namespaces[use_of as usize].0.push(value.to_owned());
+                Ok(())
+            }
             (Condition::Side { source, destination }, Use::Either) => {
                 let other = self.other.get_or_insert_with(|| self.one.clone());
                 source(&mut self.one, value)?;
@@ -86,6 +100,22 @@ impl Sides {
                 self.other.as_mut().map_or(Ok(()), |other| set(other, value))
             }
         }
+    }
+
+    fn apply_namespaces(&mut self) -> Outcome {
+        let [either, source, destination] = &self.namespaces;
+        for filter in [Some(&mut self.one), self.other.as_mut()].into_iter().flatten() {
+            source.limit_source(filter)?;
+            destination.limit_destination(filter)?;
+        }
+        if !either.0.is_empty() {
+            let other = self.other.get_or_insert_with(|| self.one.clone());
+            either.qualify_names(other)?;
+            either.limit_destination(other)?;
+            either.qualify_names(&mut self.one)?;
+            either.limit_source(&mut self.one)?;
+        }
+        Ok(())
     }
 
     fn encode(&self) -> impl Iterator<Item = Vec<u8>> {
@@ -170,7 +200,8 @@ mod tests {
     #[test]
     fn a_filter_for_both_sides_becomes_two_with_all_other_conditions() {
         let (shown, hidden) =
-            parse(&["--verdict", "dropped", "--pod", "shop/web", "-n", "bank", "--to-port", "80"]).unwrap();
+            parse(&["--verdict", "dropped", "--pod", "shop/web", "--pod", "bank/", "--to-port", "80"])
+                .unwrap();
         let common = FlowFilter {
             verdict: vec![Verdict::Dropped.into()],
             destination_port: vec!["80".to_owned()],
@@ -183,6 +214,26 @@ mod tests {
         ];
         assert_eq!((&shown[..], &hidden[..]), (&expected[..], &[][..]));
         assert_eq!(parse(&[]).unwrap(), (vec![], vec![]));
+    }
+
+    /// Returns each filter as `sources > destinations`.
+    fn names(args: &str) -> Vec<String> {
+        let (shown, _) = parse(&args.split(' ').collect::<Vec<_>>()).unwrap();
+        let text = |filter: FlowFilter| {
+            let sources = [filter.source_pod, filter.source_service].concat().join(",");
+            format!("{sources} > {}", [filter.destination_pod, filter.destination_service].concat().join(","))
+        };
+        shown.into_iter().map(text).collect()
+    }
+
+    #[test]
+    fn a_namespace_applies_to_pods_and_services() {
+        assert_eq!(names("-n shop"), ["shop/ > ", " > shop/"]);
+        assert_eq!(names("-n shop --pod db"), ["shop/db > ", " > shop/db"]);
+        assert_eq!(names("--service db -n shop -n bank"), ["shop/db,bank/db > ", " > shop/db,bank/db"]);
+        assert_eq!(names("-n shop --pod a/shop/db"), ["a/shop/db > ", " > a/shop/db"]);
+        assert_eq!(names("--from-namespace shop --to-namespace bank --to-pod db"), ["shop/ > bank/db"]);
+        assert_eq!(names("-n shop --to-pod db"), ["shop/ > shop/db", " > shop/db"]);
     }
 
     #[test]
@@ -203,6 +254,7 @@ mod tests {
         for (args, expected) in [
             (&["--verdict", "maybe"][..], "--verdict: invalid value \"maybe\", use FORWARDED"),
             (&["--type", "l7"], "--type: invalid value \"l7\", use drop"),
+            (&["-n", "bank", "--pod", "shop/db"], "shop/db is not in the namespace bank"),
             (&["--tcp-flags", "SYN,X"], "use SYN, ACK"),
             (&["--port", "1", "--not"], "--not: add a filter after it"),
             (&["--not", "--not", "--port", "1"], "--not: add a filter between"),

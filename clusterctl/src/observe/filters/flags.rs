@@ -18,6 +18,8 @@ pub(super) enum Condition {
         source: fn(&mut FlowFilter, &str) -> Outcome,
         destination: fn(&mut FlowFilter, &str) -> Outcome,
     },
+    /// It applies to the pods and services of all other flags.
+    Namespace,
 }
 
 type Names = [&'static str; 3];
@@ -55,11 +57,8 @@ fn side_flags() -> Vec<Flag> {
             ["namespace", "from-namespace", "to-namespace"],
             Some('n'),
             "NAME",
-            "pods in a namespace",
-            Condition::Side {
-                source: |filter, value| text(&mut filter.source_pod, &format!("{value}/")),
-                destination: |filter, value| text(&mut filter.destination_pod, &format!("{value}/")),
-            },
+            "a namespace. Names of pods and services need none then",
+            Condition::Namespace,
         ),
         side(
             ["label", "from-label", "to-label"],
