@@ -22,7 +22,7 @@ use landbridge_agent_api::hubble::flow::LostEvent;
 use landbridge_agent_api::hubble::observer::get_flows_response::ResponseTypes;
 use landbridge_agent_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
 use landbridge_agent_api::hubble::relay::{NodeState, NodeStatusEvent};
-use landbridge_agent_api::{merged_flows, reason};
+use landbridge_agent_api::{FieldMask, merged_flows, reason};
 use landbridge_output::{Mark, escaped};
 use prost::Message;
 use tokio::task::JoinSet;
@@ -42,6 +42,7 @@ const DEFAULT_LAST: u64 = 20;
 /// A flow must match all filters. If a filter is repeated, one of its values has to match. Default: the last 20 flows.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct Observe {
     /// Clusters whose nodes are asked [default: all clusters of the configuration; without one, the cluster of this machine
     /// or of the current context]
@@ -76,6 +77,12 @@ pub(crate) struct Observe {
     /// Show the node that has reported each flow
     #[arg(long)]
     print_node_name: bool,
+    /// Accepted for scripts that were written for Hubble: policies are always named
+    #[arg(long = "print-policy-names")]
+    _print_policy_names: bool,
+    /// With -o json, ask only for these fields, such as `time,source.pod_name,verdict`
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',')]
+    field_mask: Vec<String>,
     #[command(flatten)]
     contexts: Contexts,
 }
@@ -105,6 +112,9 @@ impl Observe {
             bail!(
                 "-o table needs all flows before it prints the first one: use another format with --follow"
             );
+        }
+        if !self.field_mask.is_empty() && self.output != Format::Json {
+            bail!("--field-mask removes fields that other formats need: add -o json");
         }
         runtime()?.block_on(async {
             let (clusters, unreachable) = self.open().await?;
@@ -156,7 +166,7 @@ impl Observe {
             until: self.until.map(Into::into),
             whitelist,
             blacklist,
-            field_mask: None,
+            field_mask: (!self.field_mask.is_empty()).then(|| FieldMask { paths: self.field_mask.clone() }),
         }
     }
 }
@@ -218,6 +228,8 @@ mod tests {
         let since = request(&["--since", "2026-12-01T08:00:00+01:00"]);
         assert_eq!((since.number, since.since.unwrap().seconds), (0, 1_796_108_400));
         assert_eq!(request(&["-f", "--last", "5"]).number, 5);
+        let masked = request(&["--field-mask", "time,verdict", "--print-policy-names"]);
+        assert_eq!(masked.field_mask.unwrap().paths, ["time", "verdict"]);
         assert!(request(&["-f"]).follow && request(&["-f"]).number == 0);
         for args in [&["-f", "--first", "1"][..], &["--since", "yesterday"], &["--last", "1", "--all"]] {
             assert!(Cli::try_parse_from([&["observe"], args].concat()).is_err(), "{args:?}");

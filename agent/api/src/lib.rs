@@ -7,7 +7,7 @@ mod merged_flows;
 mod merged_traffic;
 mod traffic_totals;
 
-pub use prost_types::Timestamp;
+pub use prost_types::{FieldMask, Timestamp};
 
 pub use merged_flows::{FlowServer, FlowServers, MAX_NEWEST, ResponseCheck, merged_flows, reason};
 pub use merged_traffic::merged_traffic;

@@ -141,10 +141,18 @@ impl Args for Filters {
                 flag.names().fold(command, |command, (name, use_of)| {
                     let mut arg = Arg::new(name)
                         .long(name)
-                        .value_name(flag.value)
                         .help(flag.help(use_of))
                         .action(ArgAction::Append)
                         .help_heading(HEADING);
+                    arg = match (flag.value, flag.implied) {
+                        ("", implied) => arg.num_args(0).default_missing_value(implied),
+                        (value, None) => arg.value_name(value),
+                        (value, implied) => arg
+                            .value_name(value)
+                            .num_args(0..=1)
+                            .require_equals(true)
+                            .default_missing_value(implied),
+                    };
                     if use_of == Use::Either {
                         arg = arg.short(flag.short);
                     }
@@ -182,7 +190,7 @@ fn invalid(reason: impl Display) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_agent_api::hubble::flow::{EventTypeFilter, Verdict};
+    use landbridge_agent_api::hubble::flow::{EventTypeFilter, Verdict, Workload};
 
     use super::*;
 
@@ -234,6 +242,25 @@ mod tests {
         assert_eq!(names("-n shop --pod a/shop/db"), ["a/shop/db > ", " > a/shop/db"]);
         assert_eq!(names("--from-namespace shop --to-namespace bank --to-pod db"), ["shop/ > bank/db"]);
         assert_eq!(names("-n shop --to-pod db"), ["shop/ > shop/db", " > shop/db"]);
+    }
+
+    #[test]
+    fn some_flags_need_no_value() {
+        assert_eq!(names("-A --pod db"), ["/db > ", " > /db"]);
+        let (shown, hidden) =
+            parse(&["--reply", "-4", "--not", "--encrypted", "--to-workload", "Job/mail"]).unwrap();
+        let destination_workload = vec![Workload { name: "mail".to_owned(), kind: "Job".to_owned() }];
+        assert_eq!(
+            shown,
+            [FlowFilter {
+                reply: vec![true],
+                ip_version: vec![1],
+                destination_workload,
+                ..FlowFilter::default()
+            }]
+        );
+        assert_eq!(hidden, [FlowFilter { encrypted: vec![true], ..FlowFilter::default() }]);
+        assert_eq!(parse(&["--reply=false"]).unwrap().0[0].reply, [false]);
     }
 
     #[test]

@@ -3,7 +3,8 @@
 use std::str::FromStr;
 
 use landbridge_agent_api::hubble::flow::{
-    DropReason, EventTypeFilter, FlowFilter, IpVersion, TcpFlags, TrafficDirection, Verdict,
+    DropReason, EventTypeFilter, FlowFilter, IpVersion, NetworkInterface, TcpFlags, TrafficDirection,
+    Verdict, Workload,
 };
 
 use crate::observe::text::{RESERVED_IDENTITIES, TRACE_POINTS};
@@ -28,7 +29,10 @@ pub(super) struct Flag {
     /// One name, or those for either side, the source and the destination.
     names: Names,
     pub(super) short: Option<char>,
+    /// Name of the value. Empty if the flag takes none.
     pub(super) value: &'static str,
+    /// The value if the user gives none.
+    pub(super) implied: Option<&'static str>,
     /// For conditions of a side, it continues "Show flows from or to …".
     help: &'static str,
     pub(super) condition: Condition,
@@ -37,6 +41,7 @@ pub(super) struct Flag {
 pub(super) fn flags() -> Vec<Flag> {
     let mut flags = side_flags();
     flags.extend(flow_flags());
+    flags.extend(switches());
     flags
 }
 
@@ -74,10 +79,20 @@ fn side_flags() -> Vec<Flag> {
             ["service", "from-service", "to-service"],
             None,
             "NAMESPACE/NAME",
-            "a service",
+            "a service. For the packets of its backends, use --workload",
             Condition::Side {
                 source: |filter, value| text(&mut filter.source_service, value),
                 destination: |filter, value| text(&mut filter.destination_service, value),
+            },
+        ),
+        side(
+            ["workload", "from-workload", "to-workload"],
+            None,
+            "[KIND/]NAME",
+            "the pods of a workload, such as a Deployment",
+            Condition::Side {
+                source: |filter, value| push(&mut filter.source_workload, Ok(workload(value))),
+                destination: |filter, value| push(&mut filter.destination_workload, Ok(workload(value))),
             },
         ),
         side(
@@ -168,20 +183,42 @@ fn flow_flags() -> Vec<Flag> {
             "Show packets with all of these flags, such as SYN,ACK",
             |filter, value| push(&mut filter.tcp_flags, tcp_flags(value)),
         ),
-        flow("reply", "BOOL", "Show only replies, or no replies", |filter, value| {
-            push(&mut filter.reply, parse(value, "use true or false"))
+        flow(
+            "node-label",
+            "SELECTOR",
+            "Show flows of nodes with labels, such as zone=west",
+            |filter, value| text(&mut filter.node_labels, value),
+        ),
+        flow("interface", "NAME", "Show packets at a network interface of the node", |filter, value| {
+            push(&mut filter.interface, Ok(NetworkInterface { index: 0, name: value.to_owned() }))
         }),
-        flow("ip-version", "VERSION", "Show flows of IPv4 or IPv6", |filter, value| {
-            let version = match value {
-                "4" | "v4" | "ipv4" | "IPv4" => Ok(IpVersion::IPv4.into()),
-                "6" | "v6" | "ipv6" | "IPv6" => Ok(IpVersion::IPv6.into()),
-                _ => Err("use 4 or 6".to_owned()),
-            };
-            push(&mut filter.ip_version, version)
-        }),
+        flow("ip-version", "VERSION", "Show flows of IPv4 or IPv6", ip_version),
         flow("uuid", "UUID", "Show one flow, by its identifier in the JSON output", |filter, value| {
             text(&mut filter.uuid, value)
         }),
+    ]
+}
+
+/// Flags that need no value.
+fn switches() -> Vec<Flag> {
+    let switch = |short, implied, flag| Flag { short, implied: Some(implied), ..flag };
+    let all_namespaces = ["all-namespaces", "from-all-namespaces", "to-all-namespaces"];
+    let reply = flow("reply", "BOOL", "Show only replies, or with =false no replies", |filter, value| {
+        push(&mut filter.reply, parse(value, "use true or false"))
+    });
+    let encrypted =
+        |filter: &mut FlowFilter, value: &str| push(&mut filter.encrypted, parse(value, "use no value"));
+    vec![
+        switch(
+            Some('A'),
+            "",
+            side(all_namespaces, None, "", "pods and services in any namespace", Condition::Namespace),
+        ),
+        switch(None, "true", reply),
+        switch(None, "true", flow("encrypted", "", "Show only encrypted packets", encrypted)),
+        switch(None, "false", flow("unencrypted", "", "Show only flows that are not encrypted", encrypted)),
+        switch(Some('4'), "4", flow("ipv4", "", "Show flows of IPv4", ip_version)),
+        switch(Some('6'), "6", flow("ipv6", "", "Show flows of IPv6", ip_version)),
     ]
 }
 
@@ -195,7 +232,7 @@ const fn side(
     help: &'static str,
     condition: Condition,
 ) -> Flag {
-    Flag { names, short, value, help, condition }
+    Flag { names, short, value, implied: None, help, condition }
 }
 
 const fn flow(
@@ -204,7 +241,14 @@ const fn flow(
     help: &'static str,
     condition: fn(&mut FlowFilter, &str) -> Outcome,
 ) -> Flag {
-    Flag { names: [name, "", ""], short: None, value, help, condition: Condition::Flow(condition) }
+    Flag {
+        names: [name, "", ""],
+        short: None,
+        value,
+        implied: None,
+        help,
+        condition: Condition::Flow(condition),
+    }
 }
 
 /// The sides that a flag is about.
@@ -249,6 +293,20 @@ fn identity(value: &str) -> Result<u32, String> {
     let reserved = RESERVED_IDENTITIES.iter().find(|(_, name)| *name == value);
     reserved
         .map_or_else(|| parse(value, "use a number, or host, world, health, remote-node"), |(id, _)| Ok(*id))
+}
+
+fn workload(value: &str) -> Workload {
+    let (kind, name) = value.split_once('/').unwrap_or(("", value));
+    Workload { name: name.to_owned(), kind: kind.to_owned() }
+}
+
+fn ip_version(filter: &mut FlowFilter, value: &str) -> Outcome {
+    let version = match value {
+        "4" | "v4" | "ipv4" | "IPv4" => Ok(IpVersion::IPv4.into()),
+        "6" | "v6" | "ipv6" | "IPv6" => Ok(IpVersion::IPv6.into()),
+        _ => Err("use 4 or 6".to_owned()),
+    };
+    push(&mut filter.ip_version, version)
 }
 
 fn event_type(value: &str) -> Result<EventTypeFilter, String> {
