@@ -9,6 +9,7 @@ mod filters;
 mod format;
 mod text;
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -104,7 +105,7 @@ Examples:
 Exit codes:
   0  success
   1  failure
-  5  some clusters did not respond";
+  5  some clusters or nodes did not respond";
 
 impl Observe {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
@@ -123,14 +124,23 @@ impl Observe {
             let flows = merged_flows(Arc::new(move || servers.clone()), self.request(), metadata);
             let mut flows = pin!(flows);
             let mut printer = Printer::new(self.output, self.print_node_name)?;
+            let mut failed = BTreeSet::new();
             while let Some(response) = flows.next().await {
-                match response {
-                    Ok(response) => print(&mut printer, &response)?,
-                    Err(status) => bail!("{}", reason(&status)),
+                let response = response.map_err(|status| anyhow!("{}", reason(&status)))?;
+                if let Some(Failure { names, text }) = Failure::of(&response) {
+                    eprintln!("{} {text}", Mark::Bad);
+                    failed.extend(names);
                 }
+                print(&mut printer, &response)?;
             }
             printer.finish()?;
-            Ok(if unreachable { ExitCode::from(PARTIAL) } else { ExitCode::SUCCESS })
+            Ok(if clusters.iter().all(|cluster| failed.contains(&cluster.context.name)) {
+                ExitCode::FAILURE
+            } else if unreachable || !failed.is_empty() {
+                ExitCode::from(PARTIAL)
+            } else {
+                ExitCode::SUCCESS
+            })
         })
     }
 
@@ -171,6 +181,23 @@ impl Observe {
     }
 }
 
+/// Nodes or clusters that send no flows.
+pub(crate) struct Failure {
+    names: Vec<String>,
+    /// The message for the user, escaped.
+    pub(crate) text: String,
+}
+
+impl Failure {
+    /// `None` if the response reports no failure.
+    pub(crate) fn of(response: &GetFlowsResponse) -> Option<Self> {
+        let Some(ResponseTypes::NodeStatus(event)) = &response.response_types else { return None };
+        let event = NodeStatusEvent::decode(&event[..]).ok()?;
+        let text = escaped(&format!("no flows from {}: {}", event.node_names.join(", "), event.message));
+        (event.state_change() != NodeState::NodeConnected).then_some(Self { names: event.node_names, text })
+    }
+}
+
 fn print(printer: &mut Printer, response: &GetFlowsResponse) -> anyhow::Result<()> {
     let malformed = || anyhow!("a cluster has sent a malformed response; upgrade clusterctl");
     match &response.response_types {
@@ -181,15 +208,7 @@ fn print(printer: &mut Printer, response: &GetFlowsResponse) -> anyhow::Result<(
             eprintln!("… {} flows of node {node} are lost: {}", lost.num_events_lost, text::loss(&lost));
             Ok(())
         }
-        Some(ResponseTypes::NodeStatus(event)) => {
-            let event = NodeStatusEvent::decode(&event[..]).map_err(|_| malformed())?;
-            if event.state_change() != NodeState::NodeConnected {
-                let (names, reason) = (escaped(&event.node_names.join(", ")), escaped(&event.message));
-                eprintln!("{} no flows from {names}: {reason}", Mark::Bad);
-            }
-            Ok(())
-        }
-        None => Ok(()),
+        Some(ResponseTypes::NodeStatus(_)) | None => Ok(()),
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use landbridge_demo::Mesh;
-use landbridge_lab::Host;
+use landbridge_lab::{Host, wait_until};
 
 /// What a server may need for its clients and for new flows.
 const MAX_GROWTH_MIB: u64 = 128;
@@ -35,6 +35,17 @@ pub(crate) fn clients_that_never_read_need_little_memory(mesh: &Mesh) {
         let growth = memory_mib(&node, program).saturating_sub(before);
         assert!(growth < MAX_GROWTH_MIB, "{program} needs {growth} MiB for {} clients", clients.len());
     }
+}
+
+/// `clusterctl observe` must not look as if there were no flows.
+pub(crate) fn a_full_relay_is_an_error(mesh: &Mesh) {
+    let mut clients = Vec::new();
+    let refused = wait_until("the relay to refuse a client", || {
+        clients.extend((0..64).map(|_| follow(&mesh.b.admin_socket()).unwrap()));
+        let output = mesh.clusterctl(&["observe", "b"]).unwrap().output().unwrap();
+        String::from_utf8_lossy(&output.stderr).contains("64 clients read flows already").then_some(output)
+    });
+    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
 }
 
 fn number(variable: &str, default: u32) -> u32 {

@@ -8,7 +8,7 @@ use landbridge_lab::requirement::{Requirement, hubble, met};
 use landbridge_lab::{Deployment, Host, LabName, Process, wait_until};
 use serde_json::Value;
 
-use crate::flow_clients::clients_that_never_read_need_little_memory;
+use crate::flow_clients::{a_full_relay_is_an_error, clients_that_never_read_need_little_memory};
 use crate::hubble::{GAPS, certificate};
 
 /// The output of a program, and whether it succeeded.
@@ -94,6 +94,7 @@ fn hubble_reads_the_flows_of_all_nodes_from_the_apiserver() {
     }
     users_need_a_certificate(&mesh, &node, &other);
     clients_that_never_read_need_little_memory(&mesh);
+    a_full_relay_is_an_error(&mesh);
     wait_until("the place of a client that went away", || remote.run(&["observe", "--last", "1"]).0);
 
     let following = remote.follow(&["--print-node-name"]);
@@ -106,6 +107,8 @@ fn hubble_reads_the_flows_of_all_nodes_from_the_apiserver() {
     assert!(status.contains("b/b2"), "{status}");
     let (is_success, flows) = remote.run(&["observe", "--last", "1"]);
     assert!(is_success && flows.contains("b/b2"), "the missing node is named: {flows}");
+    let partial = mesh.clusterctl(&["observe", "b"]).unwrap().output().unwrap();
+    assert_eq!(partial.status.code(), Some(5), "{partial:?}");
     drop(following);
 }
 

@@ -20,7 +20,8 @@ export function Flows({ query, onNewest }: { query: Query; onNewest?: (flow: Flo
         if (!document.hidden) {
           const found = await getAll<FlowLine>(path, stop.signal).catch((error: Error) => [{ error: error.message }]);
           if (stop.signal.aborted) return;
-          setLines(found.reverse());
+          found.reverse();
+          setLines([...found.filter((line) => "error" in line), ...found.filter((line) => "flow" in line)]);
           const newest = found.find((line) => "flow" in line && !line.flow.is_reply);
           if (newest && "flow" in newest) onNewest?.(newest.flow);
         }

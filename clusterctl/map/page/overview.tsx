@@ -23,6 +23,12 @@ export function Overview(props: Props) {
         </p>
       )}
       {live.error && <p className="bad">{live.error}</p>}
+      {missingNodes.length > 0 && (
+        <p className="bad">
+          The traffic of {missingNodes.slice(0, 10).join(", ")} is missing on this map. <code>clusterctl observe</code>{" "}
+          shows the reason.
+        </p>
+      )}
       <Section name={plural(clusters.size, "cluster")}>
         <ul className="list">
           {[...clusters.values()].map((cluster) => (
@@ -48,7 +54,6 @@ export function Overview(props: Props) {
           })}
         </ul>
       </Section>
-      {missingNodes.length > 0 && <p className="muted">No traffic from {missingNodes.slice(0, 10).join(", ")}</p>}
       {lostEvents > 0 && <p className="muted">{plural(lostEvents, "event")} lost: the numbers are too low</p>}
       {omittedEdges > 0 && <p className="muted">{plural(omittedEdges, "connection")} with little traffic left out</p>}
       <Keys />

@@ -34,7 +34,7 @@ use super::access::{Access, Refusal};
 use super::clusters::State;
 use super::{client_user, flows};
 use crate::contexts::Contexts;
-use crate::observe::FlowJson;
+use crate::observe::{Failure, FlowJson};
 use crate::why;
 
 /// Everything comes from this server, and scripts only from files.
@@ -185,9 +185,11 @@ impl Server {
         })))
     }
 
-    /// `None` for other responses: the page shows missing nodes with the traffic.
+    /// Returns the line for a flow, or for nodes that send none. `None` for other responses.
     fn flow(&self, response: &GetFlowsResponse) -> Option<String> {
-        let Some(ResponseTypes::Flow(flow)) = &response.response_types else { return None };
+        let Some(ResponseTypes::Flow(flow)) = &response.response_types else {
+            return Failure::of(response).map(|failure| error_line(&failure.text));
+        };
         Some(self.0.flow_json.encode(response, flow)?.to_string())
     }
 
