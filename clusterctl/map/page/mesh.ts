@@ -9,7 +9,7 @@ const FORGET_AFTER_MILLIS = 600_000;
 
 export type Mesh = {
   clusters: Map<string, Cluster>;
-  /** Everything that sends or receives, and services without traffic. */
+  /** The ends of all links. */
   workloads: Map<string, MeshWorkload>;
   /** Traffic between two workloads. */
   links: Map<string, Link>;
@@ -93,6 +93,9 @@ export function withTraffic(mesh: Mesh, traffic: Traffic, now: number): Mesh {
     const rates = links.get(id)?.rates.slice(0, -1) ?? [];
     links.set(id, { id, source, destination, calls, rates: [...rates, rate], lastActiveAt: now });
   }
+  // Without its links, a workload is not drawn. Its services have to count as idle again.
+  const linked = new Set([...links.values()].flatMap((link) => [link.source, link.destination]));
+  for (const id of workloads.keys()) if (!linked.has(id)) workloads.delete(id);
   const { missingNodes, lostEvents, omittedEdges } = traffic;
   return { ...mesh, workloads, links, updatedAt: now, missingNodes, lostEvents, omittedEdges };
 }

@@ -55,6 +55,12 @@ test("services with traffic are not shown as idle", () => {
   );
 });
 
+test("services stay on the map when their traffic is forgotten", () => {
+  const later = withTraffic(mesh(shop()), traffic([]), 3_600_000);
+  const { cards } = view(later, { ...START, idle: true });
+  assert.ok(cards.has("service:a/shop/cart") && later.workloads.size === 0, [...cards.keys()].join());
+});
+
 test("2,000 services become a card for each namespace, and one can be opened", () => {
   const large = mesh(largeMesh(2000));
   const all = view(large, START);
