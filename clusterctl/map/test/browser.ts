@@ -44,8 +44,15 @@ export async function hasText(page: Page, selector: string, text: string): Promi
   });
 }
 
-/** Saves a screenshot in the folder `LANDBRIDGE_SCREENSHOTS`, if it is set. */
+export const setScheme = (page: Page, value: "light" | "dark"): Promise<void> =>
+  page.emulateMediaFeatures([{ name: "prefers-color-scheme", value }]);
+
+/** Saves a dark and a light screenshot in the folder `LANDBRIDGE_SCREENSHOTS`, if it is set. */
 export async function screenshot(page: Page, name: string): Promise<void> {
   const folder = process.env.LANDBRIDGE_SCREENSHOTS;
-  if (folder) await page.screenshot({ path: `${folder}/${name}.png` });
+  if (!folder) return;
+  for (const scheme of ["dark", "light"] as const) {
+    await setScheme(page, scheme);
+    await page.screenshot({ path: `${folder}/${name}-${scheme}.png` });
+  }
 }

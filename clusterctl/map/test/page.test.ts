@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
-import { arc, card, hasText, screenshot, withPage } from "./browser.ts";
+import { arc, card, hasText, screenshot, setScheme, withPage } from "./browser.ts";
 import { largeMesh, shop } from "./made_up.ts";
 import { PageServer } from "./server.ts";
 
@@ -63,7 +63,7 @@ test("a dropped connection leads to its policy, flows, and the answer of `why`",
   });
 });
 
-test("a failover is visible at once", async () => {
+test("a failover is visible at once, in light and dark", async () => {
   send(shop());
   await withPage(server.url, async (page) => {
     const far = arc("pod:a/shop/web", "pod:b/shop/cart");
@@ -73,6 +73,17 @@ test("a failover is visible at once", async () => {
     await hasText(page, ".lane", "does not respond");
     await hasText(page, ".cluster", "new connections go to a (100 %)");
     await screenshot(page, "failover");
+
+    // Text is dark on light, or light on dark.
+    for (const scheme of ["dark", "light"] as const) {
+      await setScheme(page, scheme);
+      const hasScheme = (isDark: boolean) => {
+        const { color, backgroundColor } = getComputedStyle(document.querySelector(".card") ?? document.body);
+        const isBright = (rgb: string) => Number(rgb.match(/\d+/g)?.[1]) > 128;
+        return isBright(color) === isDark && isBright(backgroundColor) !== isDark;
+      };
+      await page.waitForFunction(hasScheme, {}, scheme === "dark");
+    }
   });
 });
 
