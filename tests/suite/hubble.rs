@@ -91,6 +91,16 @@ fn hubble_relay_reads_the_flows_of_all_nodes() {
         ["b/b1", "b/b2"].iter().all(|name| flows.contains(name)).then_some(flows)
     });
     assert!(flows.contains("shop/client-b2") && GAPS.iter().all(|gap| !flows.contains(gap)), "{flows}");
+    let namespaces = run(&node, &["list", "namespaces"]);
+    assert!(namespaces.contains("shop"), "{namespaces}");
+    let mut follow = node.command(hubble("hubble").unwrap()).unwrap();
+    follow.args(["--server", SERVER, "observe", "--follow", "--print-node-name", "--to-workload", "web"]);
+    let following = node.spawn("follow", follow).unwrap();
+    wait_until("new flows of both nodes", || {
+        client.host().reaches(server.address()).unwrap();
+        ["[b/b1]", "[b/b2]"].iter().all(|name| following.log().contains(name))
+    });
+    drop(following);
 
     other_users_may_not_read_flows(&mesh, &node);
     only_administrators_may_open_connections(&node);

@@ -1,6 +1,6 @@
 //! Cilium's own `hubble` reads the flows of an agent.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::process::Output;
 
 use landbridge_kvstore_schema::Policy;
@@ -61,7 +61,7 @@ fn the_command_line_of_hubble_shows_flows() {
         return;
     }
     let world = World::start("hubble");
-    let agent = world.start_agent("a1");
+    let agent = world.start_agent_with("a1", &["--hubble-buffer", "1"]);
     world.add_pod(&agent, "a1p1");
     let neighbour = world.add_pod(&agent, "a1p2");
     until_reached(&world, "a1p1", neighbour);
@@ -76,9 +76,15 @@ fn the_command_line_of_hubble_shows_flows() {
     let namespaces = output(&agent, &["list", "namespaces"]);
     assert!(namespaces.contains("shop"), "{namespaces}");
 
+    let mut watch = agent.node.command(hubble("hubble").unwrap()).unwrap();
+    watch.arg("--server").arg(server(&agent)).args(["watch", "peers"]);
+    let peers = agent.node.spawn("peers", watch).unwrap();
+    wait_until("this node as a peer", || peers.log().contains("PEER_ADDED") && peers.log().contains("a/a1"));
+
     the_flags_select_flows(&agent);
     a_service_call_names_service_and_backend(&world, &agent, neighbour);
     a_drop_by_policy_has_its_reason(&world, &agent, neighbour);
+    overwritten_flows_are_reported(&world, &agent, neighbour);
 }
 
 fn the_flags_select_flows(agent: &Agent) {
@@ -94,10 +100,28 @@ fn the_flags_select_flows(agent: &Agent) {
     assert!(!flows(agent, &["--all", "--namespace", "shop", "--label", "app=a1p2"]).is_empty());
     assert!(flows(agent, &["--all", "--namespace", "bank"]).is_empty());
 
+    let [oldest, newest] = [&all[0], &all[all.len() - 1]];
+    let since = flows(agent, &["--since", newest["time"].as_str().unwrap()]);
+    let has = |wanted: &Value| since.iter().any(|flow| flow["uuid"] == wanted["uuid"]);
+    assert!(has(newest) && !has(oldest), "{since:?}");
+    let packet = all.iter().find(is_from).unwrap();
+    let interface = packet["interface"]["name"].as_str().unwrap();
+    let found = flows(agent, &["--all", "--interface", interface, "--from-workload", "a1p1"]);
+    let is_selected = |flow: &Value| {
+        flow["interface"]["name"] == interface && flow["source"]["workloads"][0]["name"] == "a1p1"
+    };
+    assert!(!found.is_empty() && found.iter().all(is_selected), "{found:?}");
+    assert!(!flows(agent, &["--node-label", "!gpu"]).is_empty());
+    for flags in [["--interface", "lo"], ["--workload", "a1p"], ["--node-label", "gpu"]] {
+        assert!(flows(agent, &flags).is_empty(), "{flags:?}");
+    }
+
     for (flags, expected) in [
         (&["--http-status", "500"][..], "no HTTP status"),
         (&["--cel-expression", "true"], "CEL expressions"),
         (&["--to-fqdn", "example.com"], "no DNS names"),
+        (&["--snat-ip", "10.0.0.1"], "no translated source address"),
+        (&["--type", "trace:from-endpoint"], "no traces of arriving packets"),
     ] {
         let error = error(agent, &[&["observe"], flags].concat());
         assert!(error.contains("InvalidArgument") && error.contains(expected), "{error}");
@@ -130,4 +154,18 @@ fn a_drop_by_policy_has_its_reason(world: &World, agent: &Agent, neighbour: Ipv4
     let flows = flows(agent, &["--last", "1", "--drop-reason-desc", "POLICY_DENIED", "--type", "drop"]);
     assert_eq!(flows[0]["drop_reason_desc"], "POLICY_DENIED");
     assert_eq!(flows[0]["ingress_denied_by"][0]["name"], "deny-all", "{flows:?}");
+}
+
+fn overwritten_flows_are_reported(world: &World, agent: &Agent, neighbour: Ipv4Addr) {
+    let flood = || {
+        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        // A call can return the error of an earlier packet.
+        (1..2000).for_each(|port| drop(socket.send_to(b"x", (neighbour, port))));
+    };
+    wait_until("a lost event", || {
+        world.host("a1p1").inside(flood).unwrap();
+        let Output { stdout, stderr, .. } = run(agent, &["observe", "--since", "1h", "--first", "1"]);
+        let text = String::from_utf8([stdout, stderr].concat()).unwrap();
+        if text.contains("EVENTS LOST: HUBBLE_RING_BUFFER") { Ok(()) } else { Err(text) }
+    });
 }
