@@ -29,9 +29,11 @@ pub(super) struct Backend {
     pub(super) is_reachable: bool,
 }
 
-/// The nodes that more than half of this cluster's nodes cannot reach. A node that a report leaves out is reachable.
+/// The nodes that more than half of this cluster's nodes cannot reach.
+///
+/// A node that a report leaves out is reachable, unless no node of its cluster is.
 #[derive(Debug, Default)]
-pub(super) struct UnreachableNodes<'a>(BTreeMap<&'a ClusterName, BTreeSet<&'a ObjectName>>);
+pub(super) struct UnreachableNodes<'a>(BTreeMap<&'a ClusterName, BTreeSet<Option<&'a ObjectName>>>);
 
 impl Backends {
     /// Returns the backends in this cluster.
@@ -108,10 +110,17 @@ impl Backends {
 
 impl<'a> UnreachableNodes<'a> {
     pub(super) fn new(reports: &'a BTreeMap<ObjectName, NodeReport>) -> Self {
-        let mut failures: BTreeMap<(&ClusterName, &ObjectName), usize> = BTreeMap::new();
-        for (cluster, paths) in reports.values().flat_map(|report| &report.paths) {
-            for (node, _) in paths.iter().filter(|(_, path)| !path.reachable) {
-                *failures.entry((cluster, node)).or_default() += 1;
+        // `None` stands for all nodes of the cluster.
+        let mut failures: BTreeMap<(&ClusterName, Option<&ObjectName>), usize> = BTreeMap::new();
+        for report in reports.values() {
+            for (cluster, paths) in &report.paths {
+                let unreachable =
+                    paths.iter().filter(|(_, path)| !path.reachable).map(|(node, _)| Some(node));
+                let is_down =
+                    report.omitted_paths.contains_key(cluster) && paths.values().all(|path| !path.reachable);
+                for node in unreachable.chain(is_down.then_some(None)) {
+                    *failures.entry((cluster, node)).or_default() += 1;
+                }
             }
         }
         let mut nodes = Self::default();
@@ -122,7 +131,7 @@ impl<'a> UnreachableNodes<'a> {
     }
 
     fn contains(&self, cluster: &ClusterName, node: &ObjectName) -> bool {
-        self.0.get(cluster).is_some_and(|nodes| nodes.contains(node))
+        self.0.get(cluster).is_some_and(|nodes| nodes.contains(&None) || nodes.contains(&Some(node)))
     }
 }
 
@@ -183,5 +192,26 @@ impl AdminContext {
             _ => None,
         });
         Ok(nodes.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_kvstore_schema::PathReport;
+
+    use super::*;
+
+    #[test]
+    fn all_nodes_of_a_large_dead_cluster_are_unreachable_although_reports_name_only_some() {
+        let peer = ClusterName::new("b").unwrap();
+        let node = |number| ObjectName::new(&format!("node-{number}")).unwrap();
+        for replying in [0, 1] {
+            let path = |number| PathReport { reachable: number < replying, round_trip_micros: 1, mtu: 0 };
+            let paths = (0..100).map(|number| (node(number), path(number))).collect();
+            let mut report = NodeReport { paths: [(peer.clone(), paths)].into(), ..NodeReport::default() };
+            report.limit_paths();
+            let reports = [(node(0), report)].into();
+            assert_eq!(UnreachableNodes::new(&reports).contains(&peer, &node(99)), replying == 0);
+        }
     }
 }
