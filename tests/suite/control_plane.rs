@@ -116,11 +116,11 @@ fn inject(mesh: &mut Mesh, fault: Fault, node: &str, loads: &[Load]) {
         Fault::LeaderIsIsolated => {
             let drill = "drill run --store-leader a --service shop/web --rate 20 --timeout 2s --baseline 1s --duration 3s \
                          --recovery 0s --max-errors 100% --yes --reports";
-            let args: Vec<_> = drill.split(' ').collect();
+            let reports = mesh.lab.data().join("drills").display().to_string();
+            let args: Vec<_> = drill.split(' ').chain([reports.as_str()]).collect();
             // A drill refuses to start until all replicas and agents respond.
             wait_until("a drill to pass", || {
-                let output =
-                    mesh.clusterctl(&args).unwrap().arg(mesh.lab.data().join("drills")).output().unwrap();
+                let output = mesh.clusterctl(&args).unwrap().output().unwrap();
                 output.status.success().then_some(()).ok_or(output)
             });
         }
