@@ -128,7 +128,10 @@ impl Writer {
         self.start();
         while let Some(write) = queue.recv().await {
             host.write_to_disk().await;
-            self.write_all(write, &mut queue);
+            self.add_all(write, &mut queue);
+            while self.write_frame(OnFullDisk::Defer) == Written::Deferred {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
         }
         self.close()
     }
@@ -142,13 +145,18 @@ impl Writer {
 
     /// Writes `first` and all that is queued by now in one frame. Returns the number of writes.
     pub(super) fn write_all(&mut self, first: Write, queue: &mut mpsc::Receiver<Write>) -> usize {
+        let count = self.add_all(first, queue);
+        self.write_frame(OnFullDisk::Wait);
+        count
+    }
+
+    fn add_all(&mut self, first: Write, queue: &mut mpsc::Receiver<Write>) -> usize {
         self.add(first);
         let mut count = 1;
         while let Ok(write) = queue.try_recv() {
             self.add(write);
             count += 1;
         }
-        self.write_frame(OnFullDisk::Wait);
         count
     }
 
