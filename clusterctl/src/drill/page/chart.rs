@@ -9,7 +9,8 @@ const HEIGHT: f64 = 190.0;
 /// Space for the labels.
 const LEFT: f64 = 48.0;
 const BOTTOM: f64 = 24.0;
-const TOP: f64 = 8.0;
+/// With room for the label of the fault: the curves would hide it.
+const TOP: f64 = 18.0;
 const RIGHT: f64 = 12.0;
 /// Lines across a chart.
 const GRID: u32 = 2;
@@ -65,7 +66,7 @@ impl Chart {
                 "<rect class=\"fault\" x=\"{start:.1}\" y=\"{TOP}\" width=\"{width:.1}\" height=\"{height}\"/>\
                  <text x=\"{:.1}\" y=\"{:.1}\">fault</text>",
                 start + 4.0,
-                TOP + 14.0
+                TOP - 5.0
             );
         }
         self.draw_axes(&mut svg, top);
