@@ -29,14 +29,13 @@ enum Fault {
     LeaderIsIsolated,
 }
 
-const FAULTS: [Fault; 7] = [
+const FAULTS: [Fault; 6] = [
     Fault::ReplicaIsKilled,
     Fault::DiskIsReplaced,
     Fault::AllReplicasRestart,
     Fault::StoreIsLost,
     Fault::AgentsRestart,
     Fault::CaIsReplaced,
-    Fault::LeaderIsIsolated,
 ];
 
 #[test]
@@ -64,7 +63,9 @@ fn run(seed: u64) {
     let start = SystemTime::now();
     // A lost store is restored from copies that are up to a second old.
     loads.iter().for_each(wait_for_requests);
-    let mut faults = FAULTS;
+    let mut faults = FAULTS.to_vec();
+    // Only in a soak test, to keep CI short.
+    faults.extend(env::var_os("LANDBRIDGE_CONTROL_PLANE_SEEDS").map(|_| Fault::LeaderIsIsolated));
     random.shuffle(&mut faults);
     if env::var_os("LANDBRIDGE_APISERVER_CERTIFICATE_VALIDITY").is_some() {
         wait_for_renewals(&mesh);
