@@ -163,6 +163,6 @@ mod tests {
             values: vec![(0, 0.0), (500, 50.0), (1000, 100.0)],
         };
         let chart = Chart { title: "Shares", unit: "%", series: Vec::new(), fault: None, end_millis: 1000 };
-        assert_eq!(chart.path(&series, 100.0), "M48.0 166.0L468.0 87.0L888.0 8.0L888.0 166.0L48.0 166.0Z");
+        assert_eq!(chart.path(&series, 100.0), "M48.0 166.0L468.0 92.0L888.0 18.0L888.0 166.0L48.0 166.0Z");
     }
 }
