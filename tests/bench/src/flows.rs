@@ -52,8 +52,9 @@ const MIN_RECORDED: f64 = 0.95;
 impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
         let (with, without) = Cluster::start_both()?;
-        let mut rows = self.rates(&with, &without)?;
-        rows.extend(self.agent(&with)?);
+        // First, because the other load fills the buffer.
+        let mut rows = self.agent(&with)?;
+        rows.extend(self.rates(&with, &without)?);
         let command = format!(
             "cargo xtask bench flows --repeats {} --milliseconds {} --flood {}",
             self.repeats, self.milliseconds, self.flood
@@ -101,7 +102,7 @@ impl Args {
         sleep(SETTLE_TIME);
         let filled = cluster.usage()?.since(&first);
         ensure!(
-            filled.recorded < cluster::BUFFERED_FLOWS,
+            first.recorded + filled.recorded < cluster::BUFFERED_FLOWS,
             "the buffer is full, so that its memory is unknown"
         );
 
