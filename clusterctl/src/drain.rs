@@ -99,8 +99,8 @@ struct Target {
     /// Change only the clients in these clusters. This works also if CLUSTER is down [default: all clusters]
     #[arg(long, value_name = "CLUSTERS", value_delimiter = ',')]
     from: Vec<String>,
-    /// Longest wait for a cluster
-    #[arg(long, default_value = "3s", value_name = "DURATION")]
+    /// Longest wait for the connection to a cluster
+    #[arg(long, default_value = "10s", value_name = "DURATION")]
     timeout: humantime::Duration,
     #[command(flatten)]
     contexts: Contexts,

@@ -93,8 +93,8 @@ struct Weight {
     /// Only check whether all clusters accept the weights
     #[arg(long, conflicts_with = "watch")]
     dry_run: bool,
-    /// Longest wait for a cluster
-    #[arg(long, default_value = "3s", value_name = "DURATION")]
+    /// Longest wait for the connection to a cluster
+    #[arg(long, default_value = "10s", value_name = "DURATION")]
     timeout: humantime::Duration,
     #[command(flatten)]
     contexts: Contexts,
