@@ -165,7 +165,8 @@ impl Weight {
                 over_millis: millis(self.over),
                 dry_run: false,
             };
-            let members = Self::check(&mesh, &request).await?;
+            let (members, silent) = Self::check(&mesh.members, &mesh.unreachable, &request).await?;
+            mesh.unreachable.extend(silent);
             if self.dry_run {
                 let names = list(members.iter().map(|member| escaped(&member.name)));
                 print_line(format_args!(
@@ -201,25 +202,36 @@ impl Weight {
         })
     }
 
-    /// Asks all clusters before any of them changes. Returns those that have the service.
-    async fn check<'a>(mesh: &'a Mesh, request: &SetWeightsRequest) -> anyhow::Result<Vec<&'a Member>> {
-        let all: Vec<_> = mesh.members.iter().collect();
+    /// Asks all clusters before any of them changes. Returns those that have the service, and the errors of those
+    /// whose store does not respond: weights are needed most while a cluster is in trouble.
+    async fn check<'a>(
+        all: &'a [Member],
+        unreachable: &[anyhow::Error],
+        request: &SetWeightsRequest,
+    ) -> anyhow::Result<(Vec<&'a Member>, Vec<anyhow::Error>)> {
+        let all: Vec<_> = all.iter().collect();
         let responses = set_weights(&all, &SetWeightsRequest { dry_run: true, ..request.clone() }).await;
-        let mut reasons: Vec<_> = mesh.unreachable.iter().map(|error| format!("{error:#}")).collect();
-        let mut members = Vec::new();
+        let (mut members, mut silent, mut reasons) = (Vec::new(), Vec::new(), Vec::new());
         for (member, response) in all.into_iter().zip(responses) {
             match response {
                 Ok(_) => members.push(member),
                 Err(status) if status.code() == Code::FailedPrecondition => {
                     reasons.push(member.cluster.error(&status).to_string());
                 }
+                Err(status)
+                    if [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled]
+                        .contains(&status.code()) =>
+                {
+                    silent.push(member.cluster.error(&status));
+                }
                 Err(status) => return Err(member.cluster.error(&status).context("nothing has changed")),
             }
         }
         if members.is_empty() {
+            reasons.extend(unreachable.iter().chain(&silent).map(|error| format!("{error:#}")));
             bail!("{}", reasons.join("\n"));
         }
-        Ok(members)
+        Ok((members, silent))
     }
 
     fn print(
