@@ -93,10 +93,14 @@ impl Lease {
 
     /// Refuses a second fault in the mesh: together, two drills could take down all clusters of a service.
     pub(super) async fn check_other_drills(&self) -> anyhow::Result<()> {
+        self.look_for_other_drills(true).await
+    }
+
+    async fn look_for_other_drills(&self, must_respond: bool) -> anyhow::Result<()> {
         let check = async |cluster: &Cluster| -> anyhow::Result<()> {
             let active = match FaultsClient::new(cluster.channel.clone()).list(ListRequest {}).await {
                 // An older version has no faults.
-                Err(status) if status.code() == Code::Unimplemented => return Ok(()),
+                Err(status) if status.code() == Code::Unimplemented || !must_respond => return Ok(()),
                 active => active.map_err(|status| cluster.error(&status))?.into_inner().faults,
             };
             let is_own = |fault: &Fault| self.injections.iter().any(|own| own.fault.id == fault.id);
@@ -161,7 +165,7 @@ impl Lease {
             };
         // Two drills that start together both pass the check before their faults.
         let renewals = try_join_all(self.injections.iter().zip(missing).map(renew));
-        match tokio::try_join!(self.check_other_drills(), renewals) {
+        match tokio::try_join!(self.look_for_other_drills(false), renewals) {
             Err(error) => error,
             Ok(_) => anyhow!("no cluster injects the fault"),
         }
