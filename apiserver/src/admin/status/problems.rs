@@ -130,7 +130,14 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
                 ));
             }
         }
-        for (cluster, omitted) in report.omitted_paths.iter().filter(|(_, omitted)| omitted.silent > 0) {
+        // New nodes are silent, too. Reports list unreachable ones first.
+        let is_failing =
+            |cluster| report.paths.get(cluster).into_iter().flatten().any(|(_, path)| !path.reachable);
+        for (cluster, omitted) in report
+            .omitted_paths
+            .iter()
+            .filter(|(cluster, omitted)| omitted.silent > 0 && is_failing(*cluster))
+        {
             problems.push(
                 &checks::PATHS,
                 format!(
