@@ -206,8 +206,11 @@ fn clusterctl_shows_flows_with_their_clusters_and_policies() {
     let service = mesh.web_service("a").unwrap()[0];
     mesh.send_requests(mesh.a.pod("client-a1").unwrap().host(), service, 20).unwrap();
     let json = |args: &[&str]| {
-        let (is_success, text) = clusterctl(&mesh, &[&["observe", "-o", "json"], args].concat());
-        assert!(is_success, "{text}");
+        // The exit code is 5 while a node is not available.
+        let text = wait_until("the flows of all nodes", || {
+            let (is_success, text) = clusterctl(&mesh, &[&["observe", "-o", "json"], args].concat());
+            if is_success { Ok(text) } else { Err(text) }
+        });
         text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).collect::<Vec<_>>()
     };
     let calls = ["--all", "--from-pod", "shop/client-a1", "--to-cluster", "b", "--port", "8080"];

@@ -137,9 +137,7 @@ fn the_first_minutes() {
     user.expect(&["demo", "requests"], 0, REQUESTS);
 
     user.expect(&["drain", "b"], 0, DRAIN);
-    wait_until("new connections to avoid cluster b", || {
-        without_numbers(&user.run(&["demo", "requests"]).1).trim() == REQUESTS_OF_DRAINED.trim()
-    });
+    until_b_gets_no_requests(&user);
     user.expect(&["status"], 0, DRAINED);
     user.expect(&["undrain", "b"], 0, "✓ cluster b is in service again");
 
@@ -205,8 +203,14 @@ fn weights_are_measured(user: &Playground) {
         status.success() && last.starts_with('✓') && last.contains("connections within the last"),
         "{text}"
     );
-    user.expect(&["demo", "requests"], 0, REQUESTS_OF_DRAINED);
+    until_b_gets_no_requests(user);
     assert_eq!(user.run(&["services", "weight", "shop/cart", "--reset", "--timeout", "1m"]).0, 0);
+}
+
+fn until_b_gets_no_requests(user: &Playground) {
+    wait_until("new connections to avoid cluster b", || {
+        without_numbers(&user.run(&["demo", "requests"]).1).trim() == REQUESTS_OF_DRAINED.trim()
+    });
 }
 
 fn a_cluster_dies(user: &Playground) {
