@@ -75,9 +75,12 @@ impl Args {
             (Mode::Bulk, "bulk", "Gbit/s"),
         ];
         let mut results: BTreeMap<(Mode, bool), Vec<f64>> = BTreeMap::new();
+        let mut clusters = [(with, true), (without, false)];
         for _ in 0..self.repeats {
+            // The first one follows another kind of load, after which the kernel may still be busy.
+            clusters.reverse();
             for (mode, ..) in modes {
-                for (cluster, has_flows) in [(with, true), (without, false)] {
+                for (cluster, has_flows) in clusters {
                     let LoadResult { rate, .. } = cluster.load(mode, time)?;
                     let rate = if mode == Mode::Bulk { rate * 8.0 / 1e9 } else { rate };
                     results.entry((mode, has_flows)).or_default().push(rate);
