@@ -8,6 +8,8 @@ import type { Arc, View } from "./view.ts";
 const MAX_LABELS = 30;
 /** Part of an arc before its text. */
 const LABEL_AT = 0.4;
+/** Height of the control points above a row, in pixels. */
+const RISE = 18;
 const VERDICTS = ["allowed", "partly dropped", "dropped", "quiet"];
 
 type Props = {
@@ -89,17 +91,10 @@ type Curve = { path: string; x: number; y: number; isSteep: boolean };
 
 /** A curve, and the place of its text: closer to the source, so that the texts of both directions do not meet. */
 function curve(source: Box, destination: Box): Curve {
-  // An arc leaves to the right and arrives from the left. Within a column it returns on the right, and it can lead back.
-  const [leaves, arrives] = [destination.x < source.x ? -1 : 1, destination.x > source.x ? -1 : 1];
-  const [start, end] = [side(source, leaves), side(destination, arrives)];
-  const distance = Math.abs(end.x - start.x);
-  const bend = distance > 0 ? Math.max(distance / 2, 30) : Math.min(30 + Math.abs(end.y - start.y) / 5, 130);
-  const points = [
-    start,
-    { x: start.x + leaves * bend, y: start.y },
-    { x: end.x + arrives * bend, y: end.y },
-    end,
-  ] as const;
+  // A straight line would be hidden behind the cards between both.
+  const skipsCards = source.y === destination.y && Math.abs(destination.x - source.x) > 2 * source.width;
+  const points = skipsCards ? overTheRow(source, destination) : sideToSide(source, destination);
+  const [start, , , end] = points;
   const [from, ...others] = points.map(({ x, y }) => `${x} ${y}`);
   // A cubic Bézier curve at LABEL_AT.
   const [t, u] = [LABEL_AT, 1 - LABEL_AT];
@@ -111,6 +106,24 @@ function curve(source: Box, destination: Box): Curve {
     y: at("y"),
     isSteep: Math.abs(end.y - start.y) > source.height,
   };
+}
+
+type Point = { x: number; y: number };
+type ControlPoints = [Point, Point, Point, Point];
+
+/** An arc leaves to the right and arrives from the left. Within a column it returns on the right, and it can lead back. */
+function sideToSide(source: Box, destination: Box): ControlPoints {
+  const [leaves, arrives] = [destination.x < source.x ? -1 : 1, destination.x > source.x ? -1 : 1];
+  const [start, end] = [side(source, leaves), side(destination, arrives)];
+  const distance = Math.abs(end.x - start.x);
+  const bend = distance > 0 ? Math.max(distance / 2, 30) : Math.min(30 + Math.abs(end.y - start.y) / 5, 130);
+  return [start, { x: start.x + leaves * bend, y: start.y }, { x: end.x + arrives * bend, y: end.y }, end];
+}
+
+/** An arc from top to top, through the gap between two rows. */
+function overTheRow(source: Box, destination: Box): ControlPoints {
+  const top = ({ x, y, width }: Box, rise: number) => ({ x: x + width / 2, y: y - rise });
+  return [top(source, 0), top(source, RISE), top(destination, RISE), top(destination, 0)];
 }
 
 const side = ({ x, y, width, height }: Box, direction: number) => ({
