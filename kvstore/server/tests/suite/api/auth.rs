@@ -25,6 +25,9 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::api::store::{Client, TestStore, start_etcd};
 
+/// Cheap passwords, and a commit after each write. With users in its write buffer, etcd 3.5 can deny root a request.
+const ETCD_FLAGS: [&str; 4] = ["--bcrypt-cost", "4", "--backend-batch-limit", "1"];
+
 /// A line for each request with its response.
 #[derive(Default)]
 struct Transcript(String);
@@ -193,7 +196,7 @@ async fn compare(expected: &str, script: impl AsyncFn(User) -> Transcript) {
     let written = script(User::anonymous(client.channel)).await.0;
     ours.stop().await;
     if met(&[Requirement::Etcd]) {
-        let etcd = start_etcd(&["--bcrypt-cost", "4"]);
+        let etcd = start_etcd(&ETCD_FLAGS);
         let client = Client::connect(&etcd.endpoint, "").await;
         let etcds = script(User::anonymous(client.channel)).await.0;
         assert_lines(&etcds, expected, "etcd's lines and the recorded ones");

@@ -99,7 +99,7 @@ async fn etcdctl_prints_the_same_for_etcd() {
         return;
     }
     let ours = TestStore::start_with_users(tempfile::tempdir().unwrap(), cheap_passwords(), None).await;
-    let etcd = start_etcd(&["--bcrypt-cost", "4"]);
+    let etcd = start_etcd(&super::ETCD_FLAGS);
     let endpoints = [ours.endpoint("http"), etcd.endpoint.clone()];
     let said = tokio::task::spawn_blocking(move || endpoints.map(|endpoint| typed(&endpoint)));
     let [ours_said, etcd_said] = said.await.unwrap();

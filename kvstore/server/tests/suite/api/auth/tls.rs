@@ -65,7 +65,8 @@ async fn a_certificate_identifies_its_user_as_in_etcd() {
             ("--trusted-ca-file", path(&ca.path())),
         ];
         let mut flags: Vec<&str> = flags.iter().flat_map(|(flag, value)| [*flag, value]).collect();
-        flags.extend(["--client-cert-auth", "--bcrypt-cost", "4"]);
+        flags.push("--client-cert-auth");
+        flags.extend(super::ETCD_FLAGS);
         let etcd = start_etcd(&flags);
         let etcds = script(&ca, &etcd.endpoint).await.0;
         assert_lines(&etcds, expected, "etcd's lines and the recorded ones");
