@@ -60,9 +60,10 @@ fn addresses_move(world: &World, prefix: &str) {
         }
     };
     until_reached();
+    // An announcement reaches the network a moment before the kernel has the address.
+    wait_until("the kernels to have all addresses", || &held(&one) | &held(&two) == all);
     let [of_one, of_two] = [&one, &two].map(held);
     assert!(!of_one.is_empty() && !of_two.is_empty() && of_one.is_disjoint(&of_two), "{of_one:?} {of_two:?}");
-    assert_eq!(&of_one | &of_two, all);
 
     // Without its agent, a node still answers hosts that do not know it yet.
     assert!(one.process.terminate(DEADLINE).unwrap().success());
@@ -78,7 +79,7 @@ fn addresses_move(world: &World, prefix: &str) {
     link.cut(Direction::Inbound).unwrap();
     until_reached();
     assert!(cut.elapsed() < FAILOVER_TIMEOUT, "{:?}", cut.elapsed());
-    assert_eq!(held(&two), all);
+    wait_until("a2 to have all addresses", || held(&two) == all);
 
     link.clear().unwrap();
     wait_until("each address to have one node again", || held(&one) == of_one && held(&two) == of_two);
