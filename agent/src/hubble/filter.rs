@@ -9,6 +9,7 @@
 //! excluded.
 
 mod endpoint;
+mod expression;
 mod fields;
 mod label_selector;
 
@@ -20,6 +21,7 @@ use landbridge_bpf_maps::{EventKind, TracePoint};
 use landbridge_kvstore_schema::Labels;
 use prost::Message;
 
+use self::expression::Expression;
 use self::label_selector::LabelSelector;
 use super::interfaces::interface_index;
 use super::message::{self, direction, event_type, ip_version, packet, tcp_flags, uuid, verdict};
@@ -53,7 +55,10 @@ pub(super) enum InvalidFilter {
     Value { what: &'static str, value: String, reason: String },
     #[error("a filter is not a valid message")]
     Malformed,
-    #[error("the request has more than {MAX_FILTERS} filters or {MAX_VALUES} values in them: use fewer")]
+    #[error(
+        "the request has more than {MAX_FILTERS} filters or {MAX_VALUES} values in them, or more than 8 CEL \
+         expressions: use fewer"
+    )]
     TooMany,
 }
 
@@ -158,6 +163,14 @@ fn conditions(
     // Traffic between nodes is not encrypted yet.
     let encrypted = filter.encrypted;
     add(!encrypted.is_empty(), Box::new(move |_| encrypted.contains(&false)));
+    // The most expensive condition is the last.
+    let texts = filter.experimental.unwrap_or_default().cel_expression;
+    let expressions = texts.iter().map(|text| Expression::parse(text)).collect::<Result<Vec<_>, _>>()?;
+    let node = node.clone();
+    add(
+        !expressions.is_empty(),
+        Box::new(move |flow| expression::any_matches(&expressions, &message::message(flow, &node))),
+    );
     Ok(conditions)
 }
 

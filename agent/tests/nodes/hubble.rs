@@ -99,6 +99,8 @@ fn the_flags_select_flows(agent: &Agent) {
     assert!(flows(agent, &["--all", "--not", "--from-pod", "shop/a1p1"]).iter().all(|flow| !is_from(&flow)));
     assert!(!flows(agent, &["--all", "--namespace", "shop", "--label", "app=a1p2"]).is_empty());
     assert!(flows(agent, &["--all", "--namespace", "bank"]).is_empty());
+    let found = flows(agent, &["--all", "--cel-expression", "_flow.source.pod_name == 'a1p1'"]);
+    assert!(!found.is_empty() && found.iter().all(|flow| is_from(&flow)), "{found:?}");
 
     let [oldest, newest] = [&all[0], &all[all.len() - 1]];
     let since = flows(agent, &["--since", newest["time"].as_str().unwrap()]);
@@ -118,7 +120,7 @@ fn the_flags_select_flows(agent: &Agent) {
 
     for (flags, expected) in [
         (&["--http-status", "500"][..], "no HTTP status"),
-        (&["--cel-expression", "true"], "CEL expressions"),
+        (&["--cel-expression", "_flow.l7.http.code == 500"], "Flow has no field l7"),
         (&["--to-fqdn", "example.com"], "no DNS names"),
         (&["--snat-ip", "10.0.0.1"], "no translated source address"),
         (&["--type", "trace:from-endpoint"], "no traces of arriving packets"),

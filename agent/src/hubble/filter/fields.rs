@@ -7,7 +7,7 @@ use prost::decode_length_delimiter;
 use super::InvalidFilter;
 
 /// Filters for data that the flows do not have.
-const UNSUPPORTED: [(u32, &str); 12] = [
+const UNSUPPORTED: [(u32, &str); 11] = [
     (7, "DNS names"),
     (8, "DNS names"),
     (9, "HTTP status"),
@@ -19,13 +19,15 @@ const UNSUPPORTED: [(u32, &str); 12] = [
     (32, "HTTP headers"),
     (34, "translated source address"),
     (39, "IP trace ID"),
-    (999, "support for CEL expressions"),
 ];
-/// Highest number of a field that is supported.
+/// Highest number of a field that is supported, apart from [`EXPERIMENTAL`].
 const LAST: u32 = 40;
+const EXPERIMENTAL: u32 = 999;
+/// A CEL expression costs as much time as so many other values.
+const VALUES_PER_EXPRESSION: usize = 60;
 
 /// Fields with messages, and how many fields these have.
-const NESTED: [(u32, u32); 5] = [(6, 3), (23, 9), (26, 2), (27, 2), (35, 2)];
+const NESTED: [(u32, u32); 6] = [(6, 3), (23, 9), (26, 2), (27, 2), (35, 2), (EXPERIMENTAL, 1)];
 
 /// Returns the number of values in the filter. Each part of a label selector is one.
 ///
@@ -38,13 +40,16 @@ pub(super) fn check(filter: &[u8]) -> Result<usize, InvalidFilter> {
         if let Some((_, name)) = UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == number) {
             return Err(InvalidFilter::Unsupported(name));
         }
-        if number > LAST {
+        if number > LAST && number != EXPERIMENTAL {
             return Err(InvalidFilter::Unknown(number));
         }
         if let Some((_, last)) = NESTED.iter().find(|(nested, _)| *nested == number) {
             let nested = fields(content).ok_or(InvalidFilter::Malformed)?;
             if let Some((unknown, _)) = nested.iter().find(|(number, _)| number > last) {
                 return Err(InvalidFilter::Unknown(*unknown));
+            }
+            if number == EXPERIMENTAL {
+                values += nested.len() * VALUES_PER_EXPRESSION;
             }
         }
     }
