@@ -98,7 +98,7 @@ pub struct Args {
         help_heading = "Store"
     )]
     certificate_url: Vec<String>,
-    /// Service account token of this pod, with the audience landbridge.io
+    /// File with the service account token of this pod, for the audience landbridge.io
     #[arg(
         long,
         env = "LANDBRIDGE_AGENT_TOKEN",
@@ -110,8 +110,8 @@ pub struct Args {
 
     /// Network interfaces that lead to other nodes or to the outside, at most four [default: all with a route]
     ///
-    /// Pods reach the outside with the interface's address, and services answer there. An IP address of the node keeps the
-    /// default, puts its interface first, and is used there.
+    /// Pods reach the outside with the interface's address, and services answer there. You can also give an IP address
+    /// of the node. The agent then finds the uplinks itself, and uses this address on the interface that has it.
     #[arg(
         long = "uplink",
         env = "LANDBRIDGE_AGENT_UPLINK",
@@ -122,8 +122,8 @@ pub struct Args {
     uplinks: Vec<String>,
     /// Largest packet that the network between all nodes forwards, in bytes [default: the smallest MTU of the uplinks]
     ///
-    /// Set it if a part of the network has a smaller MTU than the uplinks, such as a VPN between clusters. It
-    /// applies to new pods.
+    /// Set it if a part of the network has a smaller MTU than the uplinks, such as a VPN between clusters. The agent
+    /// subtracts the size of tunnel headers. It applies to new pods.
     #[arg(long, env = "LANDBRIDGE_AGENT_MTU", value_name = "BYTES", help_heading = "Network")]
     mtu: Option<u32>,
     /// How packets reach pods on other nodes
@@ -240,7 +240,7 @@ pub struct Args {
 /// Settings for services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::Args)]
 pub struct ServiceArgs {
-    /// Replace service addresses of pods in packets, not when they connect
+    /// Translate the packets of pods to services, not their sockets (Cilium: `socketLB.hostNamespaceOnly`)
     ///
     /// Service meshes with sidecars, such as Istio, need it: their proxies have to see the address of the service.
     #[arg(long, env = "LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY", help_heading = "Network")]
@@ -356,7 +356,7 @@ pub(crate) struct Places {
         help_heading = "Files and ports"
     )]
     cni_bin_dir: Option<PathBuf>,
-    /// Directory for the configuration of the CNI plugin
+    /// Write the configuration of the CNI plugin to this directory [default: write none]
     #[arg(
         long,
         env = "LANDBRIDGE_AGENT_CNI_CONF_DIR",

@@ -74,9 +74,9 @@ pub struct ServeArgs {
     pub namespace: String,
     /// Labels that define the security identity of a pod, in the syntax of Cilium's setting `labels`
     ///
-    /// Regular expressions for the start of a label's key, separated by spaces. `!team` excludes labels. With
-    /// `app`, only labels that an expression matches are included. By default, all labels are included except
-    /// those that Kubernetes adds for each pod, job or zone.
+    /// Regular expressions for the start of a label's key, separated by spaces. `!team` excludes labels. If there
+    /// is an expression without `!`, only the labels that match one are included. By default, all labels are included
+    /// except those that Kubernetes adds for each pod, job or zone.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_IDENTITY_LABELS",
@@ -164,7 +164,7 @@ pub struct ServeArgs {
     pub listen: SocketAddr,
     /// URL where agents and other clusters reach the store (repeatable, or separated by commas)
     ///
-    /// With --replicas, the default is the host of this replica there, with the port of --listen.
+    /// Required without --replicas. With it, the default has the host of this replica's URL and the port of --listen.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_ADVERTISE",
@@ -174,8 +174,8 @@ pub struct ServeArgs {
         help_heading = "Store"
     )]
     pub advertise: Vec<String>,
-    /// All replicas of the apiserver, with the URLs where their stores reach each other (repeatable, or separated
-    /// by commas)
+    /// All replicas of the apiserver with their URLs for Raft, such as a1=https://10.0.0.1:2380 (repeatable, or
+    /// separated by commas)
     ///
     /// Three replicas tolerate the loss of one. All need the same list. The first one creates the cluster. With
     /// --manifests, the others need its CA before their first start: copy `ca.crt` and `ca.key` from `pki/` in its
@@ -200,8 +200,8 @@ pub struct ServeArgs {
     pub name: Option<String>,
     /// Continue with this replica alone, after most replicas have lost their data for good
     ///
-    /// The data of this replica are used, or its copies if it has none. Start the others with an empty `store/`
-    /// afterwards, and omit this flag from then on.
+    /// Writes that this replica has missed are lost. If it has no data either, it uses its backup. Start the others
+    /// with an empty `store/` afterwards, and omit this flag from then on.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_FORCE_NEW_CLUSTER",
@@ -224,7 +224,7 @@ pub struct ServeArgs {
     /// Longest validity of a certificate, such as 24h [default: a year, 90 days for connected clusters, and 30 days for
     /// agents on Kubernetes]
     ///
-    /// Certificates are renewed when two thirds of the time are over. At least 10m.
+    /// It only shortens the defaults, to at least 10m. Certificates are renewed when two thirds of the time are over.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_CERTIFICATE_VALIDITY",
@@ -253,6 +253,7 @@ pub struct ServeArgs {
     )]
     pub admin_socket: PathBuf,
     /// Address of the flow relay, for Hubble's clients and for clusters that may read flows, such as 0.0.0.0:4245
+    /// [default: off]
     ///
     /// Clients need a certificate for the user `hubble-<cluster>`. `clusterctl observe` does not need the address.
     #[arg(

@@ -36,7 +36,7 @@ pub(crate) struct Drain {
     /// Wait until there are no new connections, and print the progress. Ctrl-C ends the command, not the drain
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
-    /// Drain also if services have no healthy backend elsewhere
+    /// Drain also if services have no healthy backend elsewhere. These services continue to use their last backends
     #[arg(long)]
     force: bool,
     /// Only check whether services would lose their last healthy backends
@@ -96,10 +96,10 @@ struct Target {
     /// Only this service in the cluster
     #[arg(long, value_name = "NAMESPACE/NAME", add = services())]
     service: Option<String>,
-    /// Change only the clients in these clusters. This works also if CLUSTER is down [default: all clusters]
+    /// Only for clients in these clusters, separated by commas. This works also if CLUSTER is down [default: all clusters]
     #[arg(long, value_name = "CLUSTERS", value_delimiter = ',')]
     from: Vec<String>,
-    /// Longest wait for the connection to a cluster
+    /// Longest wait for the connection to a cluster. It does not limit --wait
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     timeout: humantime::Duration,
     #[command(flatten)]

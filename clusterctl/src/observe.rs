@@ -52,7 +52,7 @@ pub(crate) struct Observe {
     /// --share-flows`).
     #[arg(value_name = "CLUSTER")]
     clusters: Vec<String>,
-    /// Show only the last flows
+    /// Show only the last flows of all nodes together
     #[arg(long, value_name = "NUMBER", conflicts_with_all = ["first", "all"], help_heading = "Selection")]
     last: Option<u64>,
     /// Show the oldest flows

@@ -40,7 +40,7 @@ pub(crate) struct Services {
     /// Also list services that belong to a single cluster
     #[arg(long)]
     all: bool,
-    /// Only list services that would lose all healthy backends with one cluster or node. The exit code is 3 if there are any
+    /// Only list services that would lose all healthy backends if one cluster or node failed. The exit code is 3 if there are any
     #[arg(long)]
     at_risk: bool,
     #[command(flatten)]

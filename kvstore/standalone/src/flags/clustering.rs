@@ -55,7 +55,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "auto-compaction-retention",
         Text,
         "0",
-        "History to keep: hours or a duration such as 5m, in mode revision a number; 0 keeps everything",
+        "History to keep, such as 5m. A bare number is hours, or revisions in that mode; 0 keeps everything",
     ),
     supported(
         "force-new-cluster",

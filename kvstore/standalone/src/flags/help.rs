@@ -76,7 +76,7 @@ fn list_by_reason(text: &mut String, is_selected: impl Fn(Effect) -> bool) {
             let _ = writeln!(text, "  --{}", flag.name);
         }
         if let Effect::Ignored(why) | Effect::RefusedOnFirstStart(why) = effect {
-            let _ = writeln!(text, "        {why}");
+            let _ = writeln!(text, "        Reason: {why}");
         }
     }
 }
