@@ -126,8 +126,8 @@ impl Engine {
         timeout_at(deadline, moved).await.unwrap_or(Err(MemberError::TimedOut))
     }
 
-    /// Transfers leadership before this member stops, if it leads and another member is reachable. Best
-    /// effort.
+    /// Transfers leadership before this member stops or is removed, if it leads and another member is
+    /// reachable. Best effort.
     pub(super) async fn step_down(&self) {
         let successors = if self.leads() { self.successors() } else { Vec::new() };
         let Some(successor) = successors.first().copied() else { return };
@@ -214,7 +214,18 @@ impl Engine {
         let _changing = changing.map_err(|_| MemberError::TimedOut)?;
         let applied = self.read_barrier().await;
         applied.map_err(|_| MemberError::NoLeader)?;
+        if self.check_change(change.clone()).is_err_and(|error| error == MemberError::Unhealthy) {
+            // A new leader has not heard from all members yet.
+            sleep(self.0.options.heartbeat).await;
+        }
         let (member, change) = self.check_change(change)?;
+        if member == self.0.identity.member_id && matches!(change, ChangeMembers::RemoveVoters(_)) {
+            // The next leader removes this member. So writes do not wait for an election timeout.
+            self.step_down().await;
+            if !self.leads() {
+                return Err(MemberError::NoLeader);
+            }
+        }
         self.commit(change, deadline).await?;
         Ok(member)
     }

@@ -66,6 +66,27 @@ fn a_cluster_of_one_grows_to_five_and_shrinks_again() {
 }
 
 #[test]
+fn a_leader_transfers_leadership_before_it_is_removed() {
+    block_on(async {
+        let mut cluster = Cluster::new(3);
+        cluster.start().await;
+        cluster.all_published().await;
+        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+        let (id, term) = (cluster.engine(leader).status().member_id, cluster.engine(leader).term());
+        wait_until_async("the removal", async || {
+            cluster.engine(follower).remove_member(id).await != Err(MemberError::Unhealthy)
+        })
+        .await;
+        assert!(cluster.engine(follower).term() > term);
+        let reason = cluster.engine(leader).ended().await.unwrap();
+        assert!(reason.contains("permanently removed"), "{reason}");
+        cluster.stop(leader).await;
+        cluster.assert_converged().await;
+        cluster.shutdown().await;
+    });
+}
+
+#[test]
 fn a_learner_gets_its_vote_when_it_is_promoted() {
     block_on(async {
         let mut cluster = Cluster::new(3);
