@@ -5,7 +5,7 @@ use landbridge_bpf_maps::{Address, Direction, Reason};
 use landbridge_bpf_verdict::ndp::{self, ADVERTISEMENT_WORDS, NdpAction, advertisement};
 
 use crate::config::router6;
-use crate::frame::{Frame, OrDrop, Outcome, PASS, interface, redirect_to_pod, set_host_packet};
+use crate::frame::{DROP, Frame, OrDrop, Outcome, PASS, interface, redirect_to_pod, set_host_packet};
 use crate::icmp_error::{BPF_F_RECOMPUTE_CSUM, replace_packet};
 use crate::tables::endpoint;
 
@@ -14,6 +14,7 @@ use crate::tables::endpoint;
 pub fn handle_ndp(ctx: &TcContext) -> Outcome {
     match handle_ndp_global(ctx.skb.skb) {
         PASSED => Ok(PASS),
+        IGNORED => Ok(DROP),
         ANSWERED => set_host_packet(ctx).map(|()| redirect_to_pod(interface(ctx))).or_drop(Direction::Egress),
         reason => Err(Reason(reason as u8)).or_drop(Direction::Egress),
     }
@@ -22,6 +23,7 @@ pub fn handle_ndp(ctx: &TcContext) -> Outcome {
 /// Results that are no drop reasons.
 const PASSED: u64 = 256;
 const ANSWERED: u64 = 257;
+const IGNORED: u64 = 258;
 
 /// See [`handle_ndp`]. Turns a solicitation into its answer.
 #[unsafe(no_mangle)]
@@ -34,6 +36,7 @@ pub extern "C" fn handle_ndp_global(skb: *mut __sk_buff) -> u64 {
     let solicitor = match ndp::check(&Frame(&ctx), &gateway, is_own) {
         Ok(NdpAction::Advertise(solicitor)) => solicitor,
         Ok(NdpAction::Pass) => return PASSED,
+        Ok(NdpAction::Ignore) => return IGNORED,
         Err(reason) => return u64::from(reason.0),
     };
     let Ok(destination) = ctx.load::<[u8; 6]>(0) else { return u64::from(Reason::INVALID_PACKET.0) };

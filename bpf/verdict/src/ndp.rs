@@ -33,6 +33,8 @@ const HOP_LIMIT: u8 = 255;
 pub enum NdpAction {
     /// Let the kernel have it.
     Pass,
+    /// Drop it without counting it: pods send it by themselves, and nothing replies.
+    Ignore,
     /// Answer this address with the gateway's link-layer address.
     Advertise(Address),
 }
@@ -71,9 +73,9 @@ pub fn check<P: Packet + ?Sized>(
     let [message] = packet.words(begin).ok_or(cut_off)?;
     let [message, _, _, _] = message.to_ne_bytes();
     match (next, message) {
-        (HOP_BY_HOP | protocol::ICMP6, LISTENER_REPORT_2) | (protocol::ICMP6, ROUTER_SOLICITATION) => {
-            Ok(NdpAction::Pass)
-        }
+        // The kernel would remember its sender, and a pod can invent any number of link-local addresses.
+        (protocol::ICMP6, ROUTER_SOLICITATION) => Ok(NdpAction::Ignore),
+        (HOP_BY_HOP | protocol::ICMP6, LISTENER_REPORT_2) => Ok(NdpAction::Pass),
         (HOP_BY_HOP | protocol::ICMP6, kind) if LISTENERS.contains(&kind) => Ok(NdpAction::Pass),
         (protocol::ICMP6, SOLICITATION | ADVERTISEMENT) => {
             let target = Address::from_words(packet.words(MESSAGE + 8).ok_or(cut_off)?);
@@ -174,7 +176,7 @@ mod tests {
             ("advertisement of its link-local address", OWN, 136, LINK, Ok(NdpAction::Pass)),
             ("advertisement of a foreign address", OWN, 136, OTHER, spoofed),
             ("advertisement of the gateway", LINK, 136, GATEWAY, spoofed),
-            ("router solicitation", LINK, 133, UNSPECIFIED, Ok(NdpAction::Pass)),
+            ("router solicitation", LINK, 133, UNSPECIFIED, Ok(NdpAction::Ignore)),
             ("router advertisement", LINK, 134, UNSPECIFIED, forbidden),
             ("redirect", LINK, 137, OTHER, forbidden),
         ] {

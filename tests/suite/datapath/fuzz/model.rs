@@ -181,8 +181,13 @@ impl Model {
             self.endpoints.get(address).is_some_and(|endpoint| endpoint.interface == arrival.interface)
         };
         let gateway = self.config.router6;
-        let NdpAction::Advertise(target) = ndp::check(&arrival.frame[..], &gateway, is_own)? else {
-            return Ok(());
+        let target = match ndp::check(&arrival.frame[..], &gateway, is_own)? {
+            NdpAction::Advertise(target) => target,
+            NdpAction::Pass => return Ok(()),
+            NdpAction::Ignore => {
+                out.action = TrialAction::Drop;
+                return Ok(());
+            }
         };
         let asked: [u8; 6] = arrival.frame[..6].try_into().expect("a frame has link-layer addresses");
         let mac = match self.endpoints.get(&target) {
