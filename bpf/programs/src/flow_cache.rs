@@ -64,6 +64,11 @@ pub fn fast_path(ctx: &TcContext, hook: Hook, step: Step, direction: Direction) 
     if is_uplink(hook as u8) && unsafe { (*ctx.skb.skb).vlan_tci } & 0xfff != 0 {
         return PASS;
     }
+    // A tag would stay on the packet, so that a pod could send to any VLAN of the uplink, without masquerading.
+    // SAFETY: as above.
+    if hook as u8 == Hook::FromPod as u8 && unsafe { (*ctx.skb.skb).vlan_present } != 0 {
+        return finish(ctx, Err(Reason::UNSUPPORTED_PROTOCOL).or_drop(direction));
+    }
     let outcome = match forward_cached(ctx, hook) {
         Some(outcome) => outcome,
         None => tail_call(ctx, step, direction),

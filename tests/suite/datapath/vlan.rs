@@ -1,11 +1,12 @@
-//! Packets of a VLAN at the uplink.
+//! Packets with the tag of a VLAN, at the uplink and from pods.
 
 use std::net::UdpSocket;
 
+use landbridge_bpf_loader::maps::{Direction, Reason};
 use landbridge_lab::Host;
 use landbridge_lab::requirement::{Requirement, met};
 
-use super::fixture::Routing;
+use super::fixture::{Routing, wait_until};
 use super::masquerade::{start, world};
 use super::packets::{Ip, UDP, udp};
 
@@ -23,7 +24,7 @@ fn word_after(host: &Host, arguments: &str, key: &str) -> String {
 }
 
 #[test]
-fn packets_of_a_vlan_reach_no_pod_through_the_uplink() {
+fn pods_neither_receive_nor_send_packets_of_a_vlan() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
@@ -51,4 +52,11 @@ fn packets_of_a_vlan_reach_no_pod_through_the_uplink() {
         let len = server.recv(&mut received).unwrap_or_else(|error| panic!("{error} {}", mesh.a.drops()));
         assert_eq!(&received[..len], b"plain");
     }
+
+    let mut tagged = Ip::new(pod.address, world()[0], UDP).frame(&udp(PORT, PORT, b"tagged"));
+    tagged.splice(ADDRESSES_LEN..ADDRESSES_LEN, TAG);
+    pod.host.send_frame("eth0", &tagged).unwrap();
+    wait_until("the pod's packet is dropped", || {
+        mesh.a.packets(Reason::UNSUPPORTED_PROTOCOL, Direction::Egress) == 1
+    });
 }
