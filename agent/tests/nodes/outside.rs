@@ -124,9 +124,16 @@ fn unused_addresses_are_refused_at_once() {
     wait_until("the service CIDR to be known", || {
         connect("a1p1", v4("10.96.7.7")) == std::io::ErrorKind::ConnectionRefused
     });
+    // Packets of the node itself do not leave either. The router would receive them.
+    let (node, wan) = (world.host("a1"), world.host("wan"));
+    sh(&wan, "ip address add 10.96.7.7/32 dev lo");
+    assert!(!node.reaches(v4("10.96.7.7").into()).unwrap());
     // An address of this node that no pod has.
     assert_eq!(connect("a1", v4("10.1.1.77")), std::io::ErrorKind::HostUnreachable);
     assert_eq!(connect("a1p1", v4("10.1.1.77")), std::io::ErrorKind::HostUnreachable);
+    // With direct routing, such packets come from the router.
+    sh(&wan, &format!("ip route add 10.1.1.77 via {}", world.address("a1")));
+    assert_eq!(connect("wan", v4("10.1.1.77")), std::io::ErrorKind::HostUnreachable);
     assert_eq!(pod, v4("10.1.1.3"));
 }
 

@@ -1,10 +1,13 @@
 //! Programs at the uplink, the interface to other nodes and to the outside.
 //!
-//! Traffic of the node itself passes unchanged.
+//! Traffic of the node itself passes unchanged, unless it calls an unused address of a service CIDR.
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity};
-use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, icmp_error::IcmpError, identity::is_allocated};
+use landbridge_bpf_verdict::{
+    ConntrackStatus, Flow, Scope, conntrack::may_open_connection, icmp_error::IcmpError,
+    identity::is_allocated,
+};
 
 use crate::config::{is_direct, is_masquerading, to_underlay};
 use crate::events::{trace, trace_arrival, trace_untracked};
@@ -166,6 +169,10 @@ fn egress(ctx: &TcContext) -> Outcome {
     let Some(sender) = endpoint(&flow.source) else {
         // From the node itself, which may be the backend of an external client.
         if reverse_dnat_external(ctx, &mut flow).or_drop(OUT)?.is_none() {
+            // In a service CIDR. TCP replies pass, because the network of a client may overlap with it.
+            if may_open_connection(&flow) && ipcache_entry(&flow.destination).identity == identity::UNKNOWN {
+                return Err(Dropped { reason: Reason::NO_SERVICE_BACKEND, direction: OUT });
+            }
             cache_node_flow(ctx, &flow, generation, Hook::ToUplink);
         }
         return Ok(PASS);

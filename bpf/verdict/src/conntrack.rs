@@ -143,6 +143,13 @@ pub(crate) fn is_syn(flow: &Flow) -> bool {
     flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN
 }
 
+/// Whether a packet may be the first one of a connection: a TCP SYN, a UDP datagram or an ICMP request.
+#[inline(always)]
+#[must_use]
+pub fn may_open_connection(flow: &Flow) -> bool {
+    is_syn(flow) || flow.policy_protocol == protocol::UDP || flow.is_request()
+}
+
 #[inline(always)]
 pub(crate) fn is_syn_ack(flow: &Flow) -> bool {
     flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN | tcp::ACK

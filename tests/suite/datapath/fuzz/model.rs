@@ -15,6 +15,7 @@ use landbridge_bpf_loader::maps::{
 use landbridge_bpf_verdict::tables::Tables;
 use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, Fragment, Ipcache, Packet, Translated, admit,
+    conntrack::may_open_connection,
     icmp_error::{self, IcmpError},
     identity::is_allocated,
     ipcache_entry,
@@ -366,7 +367,14 @@ impl Model {
                 Err((Reason::INVALID_SOURCE, OUT))
             }
             Some(_) => Ok(()),
-            None => self.reverse_dnat_external(out, &mut flow, now).map(drop).map_err(|reason| (reason, OUT)),
+            None => {
+                let is_reply =
+                    self.reverse_dnat_external(out, &mut flow, now).map_err(|reason| (reason, OUT))?;
+                if !is_reply && may_open_connection(&flow) && self.is_unused(&flow.destination) {
+                    return Err((Reason::NO_SERVICE_BACKEND, OUT));
+                }
+                Ok(())
+            }
         }
     }
 
