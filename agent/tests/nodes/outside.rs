@@ -14,6 +14,9 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// The router of the lab, outside of the mesh.
 pub(crate) const OUTSIDE: &str = "172.30.1.254";
 
+/// A rule of kube-proxy and firewalld.
+pub(crate) const DROP_INVALID: &str = "iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP";
+
 pub(crate) fn sh(host: &Host, line: &str) {
     let output = host.run("sh", ["-ec", line]).unwrap();
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -50,12 +53,13 @@ fn pods_reach_other_nodes_and_the_world_under_the_address_of_their_node() {
     wait_until("the first connection", || source_seen(&pod, &wan, outside) == Some(own));
     assert_eq!(source_seen(&pod, &other, there), Some(own));
 
-    // As Docker, kube-proxy and firewalld do.
-    sh(
-        &node,
-        "iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP; \
-         iptables-legacy -P FORWARD DROP",
-    );
+    // The metadata service of a cloud is behind the firewall, so both directions have to pass it.
+    sh(&wan, "ip address add 169.254.169.254/32 dev lo");
+    sh(&node, DROP_INVALID);
+    assert_eq!(source_seen(&pod, &wan, v4("169.254.169.254").into()), Some(own));
+
+    // As Docker does.
+    sh(&node, "iptables-nft -P FORWARD DROP; iptables-legacy -P FORWARD DROP");
     assert_eq!(source_seen(&pod, &wan, outside), Some(own));
     assert_eq!(source_seen(&pod, &other, there), Some(own));
 

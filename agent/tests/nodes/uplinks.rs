@@ -8,7 +8,7 @@ use landbridge_kvstore_schema::{
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Host, wait_until};
 
-use crate::outside::{OUTSIDE, sh, source_seen};
+use crate::outside::{DROP_INVALID, OUTSIDE, sh, source_seen};
 use crate::sockets::{PORT, serve};
 use crate::world::{World, v4};
 
@@ -111,6 +111,22 @@ fn without_masquerading_services_are_still_reachable_from_outside() {
     publish_service(&world, pod);
     let node = world.host("a1").addresses().unwrap()[0];
     wait_until("a response", || answers(&world.host("wan"), node));
+}
+
+#[test]
+fn without_masquerading_pods_pass_a_firewall_that_tracks_connections() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd, Requirement::Firewall]) {
+        return;
+    }
+    let world = World::start("tracked");
+    let [one, _two] = ["a1", "a2"].map(|node| world.start_agent_with(node, &["--masquerade", "false"]));
+    let own = IpAddr::from(world.add_pod(&one, "a1p1"));
+    let [pod, node, other, wan] = ["a1p1", "a1", "a2", "wan"].map(|name| world.host(name));
+    sh(&node, DROP_INVALID);
+    sh(&wan, &format!("ip route add {own} via {}", world.address("a1")));
+    wait_until("a connection to the outside", || source_seen(&pod, &wan, v4(OUTSIDE).into()) == Some(own));
+    wait_until("a connection to a node", || source_seen(&pod, &other, world.address("a2")) == Some(own));
+    assert_eq!(source_seen(&wan, &pod, own), Some(v4(OUTSIDE).into()));
 }
 
 /// Publishes a service with a node port and this pod as backend.

@@ -4,7 +4,7 @@ use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity};
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, icmp_error::IcmpError};
 
-use crate::config::{is_of_this_node, overlay_interface};
+use crate::config::{is_masquerading, is_of_this_node, overlay_interface};
 use crate::events::{trace, trace_arrival, trace_untracked};
 use crate::flow_cache::{cache_flow, fast_path, generation};
 use crate::frame::{
@@ -60,6 +60,11 @@ fn ingress(ctx: &TcContext) -> Outcome {
         return dropped(Reason::UNKNOWN_SENDER);
     }
     if let Some(receiver) = endpoint(&flow.destination) {
+        if !is_masquerading() && ipcache_entry(&flow.source).node == NodeNumber::NONE {
+            // From the underlay address of a node. The stack forwards the other direction, see `routing`.
+            set_host_packet(ctx).or_drop(IN)?;
+            return Ok(PASS);
+        }
         trace_arrival(ctx, &flow, TracePoint::FromOverlay, IN, (claimed, receiver.identity));
         let status = check_endpoint(ctx, receiver, IN, &mut flow, claimed).or_drop(IN)?;
         if is_ttl_expired(&flow) {

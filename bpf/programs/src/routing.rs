@@ -2,7 +2,8 @@
 //!
 //! Packets of pods to the outside are sent to the uplink directly. In the network stack, firewall rules of other
 //! programs would drop them: the stack never sees the replies, which `from_uplink` delivers, so to its connection
-//! tracking these connections are invalid.
+//! tracking these connections are invalid. For the same reason, the stack gets the replies of connections that it
+//! forwards, see [`is_left_to_stack`].
 
 use core::mem::zeroed;
 
@@ -11,6 +12,7 @@ use aya_ebpf::{
     helpers::bpf_fib_lookup,
     programs::TcContext,
 };
+use landbridge_bpf_maps::Address;
 use landbridge_bpf_verdict::Flow;
 
 use crate::config::{is_masquerading, is_uplink, uplink_interface};
@@ -24,10 +26,17 @@ const BPF_FIB_LKUP_RET_NO_NEIGH: i64 = 7;
 /// left to the network stack.
 #[inline(always)]
 pub fn uplink_to_outside(ctx: &TcContext, flow: &Flow) -> u32 {
-    // The cloud's metadata service is there, and firewall rules may keep pods away from it.
+    if is_left_to_stack(&flow.destination) { 0 } else { routed_uplink_global(ctx.skb.skb, flow) as u32 }
+}
+
+/// Whether the network stack forwards packets between pods and this address outside, in both directions.
+///
+/// Without masquerading, firewall rules may do that job. They may also keep pods away from link-local addresses, such as
+/// the metadata service of a cloud.
+#[inline(always)]
+pub fn is_left_to_stack(outside: &Address) -> bool {
     const LINK_LOCAL: [u8; 2] = [169, 254];
-    let is_link_local = flow.destination.ipv4().is_some_and(|[a, b, ..]| [a, b] == LINK_LOCAL);
-    if is_masquerading() && !is_link_local { routed_uplink_global(ctx.skb.skb, flow) as u32 } else { 0 }
+    !is_masquerading() || outside.ipv4().is_some_and(|[a, b, ..]| [a, b] == LINK_LOCAL)
 }
 
 /// Returns the uplink for a packet that leaves the node in any case.

@@ -22,6 +22,7 @@ use crate::masquerade::{
 };
 use crate::metrics::count;
 use crate::rewrite::{End, rewrite};
+use crate::routing::is_left_to_stack;
 use crate::service_nat::{Client, forget_external_flow, is_for_service, reverse_dnat_external};
 use crate::tables::{check_endpoint, endpoint, ipcache_entry, is_error_of_tunnelled, sender_entry};
 use crate::tail_calls::{TailCallArgs, tail_call};
@@ -97,6 +98,10 @@ fn ingress(ctx: &TcContext) -> Outcome {
     // Nodes behind tunnels must use them, and this node's own packets do not come from outside.
     if sender.identity == identity::HOST || is_behind_tunnel(&flow, sender.node) {
         return dropped(Reason::INVALID_SOURCE);
+    }
+    if sender.node == NodeNumber::NONE && is_left_to_stack(&flow.origin) {
+        // `to_pod` checks the policy.
+        return Ok(PASS);
     }
     trace_arrival(ctx, &flow, TracePoint::FromNetwork, IN, (sender.identity, receiver.identity));
     let status = check_endpoint(ctx, receiver, IN, &mut flow, sender.identity).or_drop(IN)?;

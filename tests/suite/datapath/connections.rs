@@ -143,7 +143,7 @@ fn icmp_errors_are_accepted_only_from_routers_on_the_path() {
         (far, gateways[1], "from_overlay", Some(ends[1]), TrialAction::Drop),
         (far, WORLD, "from_uplink", None, TrialAction::Drop),
         (far, WORLD, "to_pod", None, TrialAction::Drop),
-        (WORLD, ends[0], "from_uplink", None, TrialAction::Redirect),
+        (WORLD, ends[0], "from_uplink", None, TrialAction::Pass),
         (WORLD, ends[0], "to_pod", None, TrialAction::Pass),
     ] {
         let sent = Ip::new(POD, called, TCP);

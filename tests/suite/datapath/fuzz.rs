@@ -101,6 +101,7 @@ fn a_million_random_packets_match_the_model() {
     {
         let times = endings.get(&(*program, Some((*reason, *direction)))).copied().unwrap_or_default();
         let name = reason.name();
+        println!("{program} ended as {name} {direction:?} {times} times");
         assert!(
             times >= ran / 40_000,
             "{SEED}={seed}: {program} ended as {name} {direction:?} only {times} times"
@@ -112,7 +113,7 @@ const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
 
 /// Endings that must occur often in a run with tunnels.
-const OFTEN: [(&str, Reason, Direction); 31] = [
+const OFTEN: [(&str, Reason, Direction); 30] = [
     ("from_pod", Reason::FORWARDED, OUT),
     ("from_pod", Reason::FORWARDED, IN),
     ("from_pod", Reason::INVALID_SOURCE, OUT),
@@ -142,13 +143,13 @@ const OFTEN: [(&str, Reason, Direction); 31] = [
     ("from_overlay", Reason::INVALID_TUNNEL_KEY, IN),
     ("from_uplink", Reason::FORWARDED, IN),
     ("from_uplink", Reason::INVALID_SOURCE, IN),
-    ("from_uplink", Reason::POLICY_DENIED, IN),
     ("to_uplink", Reason::INVALID_SOURCE, OUT),
 ];
-const OFTEN_WITHOUT_TUNNELS: [(&str, Reason, Direction); 4] = [
+const OFTEN_WITHOUT_TUNNELS: [(&str, Reason, Direction); 5] = [
     ("from_pod", Reason::FORWARDED, OUT),
     ("from_uplink", Reason::FORWARDED, IN),
     ("from_uplink", Reason::INVALID_SOURCE, IN),
+    ("from_uplink", Reason::POLICY_DENIED, IN),
     ("from_uplink", Reason::TTL_EXCEEDED, IN),
 ];
 const OFTEN_FROM_TUNNELS: [(&str, Reason, Direction); 7] = [

@@ -306,6 +306,9 @@ impl Model {
             return Err((Reason::UNKNOWN_SENDER, IN));
         }
         if let Some(receiver) = self.endpoints.get(&flow.destination).copied() {
+            if self.ipcache_entry(&flow.source).node == NodeNumber::NONE {
+                return Ok(());
+            }
             let status = self.admit(&receiver, IN, &mut flow, claimed, now)?;
             if flow.ttl <= 1 {
                 if self.drop_with_error(out, &flow, IcmpError::TimeExceeded, (Reason::TTL_EXCEEDED, IN)) {
@@ -341,6 +344,10 @@ impl Model {
         let sender = self.sender_entry(&flow.source);
         if sender.identity == identity::HOST || self.is_behind_tunnel(&flow) {
             return spoofed;
+        }
+        // The model does not masquerade pods, so the stack forwards packets from outside.
+        if sender.node == NodeNumber::NONE {
+            return Ok(());
         }
         let status = self.admit(&receiver, IN, &mut flow, sender.identity, now)?;
         if flow.ttl <= 1 {
