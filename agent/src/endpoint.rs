@@ -66,16 +66,28 @@ impl Attachment {
     /// It has at most 15 bytes, the kernel's limit. It never changes, so that interfaces are found again
     /// after a crash.
     pub(crate) fn host_interface(&self) -> String {
+        let number = self.hash().into_iter().fold(0, |number, byte| number << 8 | u64::from(byte));
+        format!("{HOST_INTERFACE_PREFIX}{number:012x}")
+    }
+
+    /// Returns the MAC address of the host side of the veth pair.
+    ///
+    /// udev replaces a random address that the kernel has chosen (`MACAddressPolicy=persistent`). The pod would then send
+    /// to the old one.
+    pub(crate) fn host_mac(&self) -> Mac {
+        const LOCAL_UNICAST: u8 = 2;
+        let mut mac = self.hash();
+        mac[0] = LOCAL_UNICAST;
+        mac
+    }
+
+    fn hash(&self) -> [u8; 6] {
         let mut hash = Sha256::new();
         // Neither part contains a NUL, so two attachments never hash the same bytes.
         hash.update(self.container_id.as_bytes());
         hash.update([0]);
         hash.update(self.interface.as_bytes());
-        let hash = <[u8; 32]>::from(hash.finalize());
-        let [first, ..] = hash.as_chunks::<8>().0 else { unreachable!("32 bytes are 4 times 8") };
-        // 12 of 16 digits.
-        let number = u64::from_be_bytes(*first) >> 16;
-        format!("{HOST_INTERFACE_PREFIX}{number:012x}")
+        *<[u8; 32]>::from(hash.finalize()).first_chunk().expect("32 bytes are more than 6")
     }
 }
 

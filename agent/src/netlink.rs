@@ -123,17 +123,19 @@ impl Netlink {
         self.add_link(message.build(), format!("create the VXLAN interface {name} at UDP port {port}")).await
     }
 
-    /// Creates a veth pair: `name` here and `peer` in another namespace. Both are down.
+    /// Creates a veth pair: `name` with `mac` here, and `peer` in another namespace. Both are down.
     pub(crate) async fn add_veth(
         &self,
         (name, peer): (&str, &str),
+        mac: Mac,
         peer_namespace: BorrowedFd<'_>,
         mtu: u32,
     ) -> Result<(), NetlinkError> {
         let peer_end =
             LinkUnspec::new_with_name(peer).setns_by_fd(peer_namespace.as_raw_fd()).mtu(mtu).build();
         let pair = LinkVeth::new(name, peer).set_info_data(InfoData::Veth(InfoVeth::Peer(peer_end))).mtu(mtu);
-        self.add_link(pair.build(), format!("create the veth pair {name} and {peer}")).await
+        self.add_link(pair.address(mac.to_vec()).build(), format!("create the veth pair {name} and {peer}"))
+            .await
     }
 
     async fn add_link(&self, message: LinkMessage, action: String) -> Result<(), NetlinkError> {

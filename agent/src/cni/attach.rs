@@ -27,6 +27,7 @@ struct Allocation {
     /// Each address with its gateway, at most one per address family.
     addresses: Vec<(IpAddr, IpAddr)>,
     host_interface: String,
+    host_mac: Mac,
     mtu: u32,
     rate_limits: RateLimits,
 }
@@ -114,7 +115,13 @@ async fn allocate(
         return Err(refused("the agent returned no address".to_owned()));
     }
     let rate_limits = RateLimits { ingress: answer.ingress_rate, egress: answer.egress_rate };
-    Ok(Allocation { addresses, host_interface: answer.host_interface, mtu: answer.mtu, rate_limits })
+    Ok(Allocation {
+        addresses,
+        host_interface: answer.host_interface,
+        host_mac: attachment.host_mac(),
+        mtu: answer.mtu,
+        rate_limits,
+    })
 }
 
 impl Allocation {
@@ -157,7 +164,9 @@ async fn create_veth(
     let host_interface = &allocation.host_interface;
     // A killed ADD may have left this interface. The container does not have the other side.
     netlink.remove_link(host_interface).await?;
-    netlink.add_veth((host_interface, interface), namespace.fd(), allocation.mtu).await?;
+    netlink
+        .add_veth((host_interface, interface), allocation.host_mac, namespace.fd(), allocation.mtu)
+        .await?;
     Ok(netlink.existing(host_interface).await?)
 }
 

@@ -45,6 +45,9 @@ fn add_waits_for_the_identity_and_a_second_one_is_refused() {
         let result = add.join().unwrap().unwrap();
         assert_eq!(result["ips"][0]["gateway"], "10.1.1.1");
         assert_eq!(result["interfaces"][0]["name"], agent.pod_interfaces()[0].as_str());
+        // udev leaves an address alone that a program has set (`NET_ADDR_SET`).
+        let file = format!("/sys/class/net/{}/addr_assign_type", agent.pod_interfaces()[0]);
+        sh(&agent.node, &format!("unshare --mount sh -ec 'mount -t sysfs none /sys; grep -x 3 {file}'"));
     });
     let error = agent.cni(&world, "ADD", "a1p1").unwrap_err();
     assert_eq!(error["code"], 102, "{error}");
