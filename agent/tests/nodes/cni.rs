@@ -72,7 +72,7 @@ fn a_failed_add_leaves_nothing_behind() {
         return;
     }
     let world = World::start("cni-undo");
-    let agent = world.start_agent("a1");
+    let mut agent = world.start_agent("a1");
     world.publish_pod("a1p1");
     // Without a loopback interface, the settings of the container fail.
     let pod = world.host("a1p1");
@@ -85,7 +85,16 @@ fn a_failed_add_leaves_nothing_behind() {
     sh(&pod, "ip link set other name lo");
     world.add_pod(&agent, "a1p1");
 
-    // GC removes what the runtime no longer uses.
+    // GC removes what the runtime no longer uses, in its own network only.
+    world.publish_pod("a1p2");
+    agent.network = ("0.3.1", "other");
+    let result = agent.cni(&world, "ADD", "a1p2").unwrap();
+    assert!(result["cniVersion"] == "0.3.1" && result["ips"][0]["version"] == "4", "{result}");
+    agent.network = ("1.1.0", "other");
+    agent.cni_with(&world, "GC", "a1p2", r#","cni.dev/valid-attachments":null"#).unwrap();
+    assert_eq!((agent.saved_endpoints(), agent.pod_interfaces().len()), (1, 1));
+    sh(&pod, "ip link show eth0");
+    agent.network = ("1.1.0", "landbridge");
     agent.cni_with(&world, "GC", "a1p1", r#","cni.dev/valid-attachments":[]"#).unwrap();
     assert_eq!((agent.saved_endpoints(), agent.pod_interfaces().len()), (0, 0));
 }

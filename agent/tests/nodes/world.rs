@@ -32,6 +32,8 @@ pub(crate) struct Agent {
     pub(crate) process: Process,
     pub(crate) node: Host,
     pub(crate) socket: PathBuf,
+    /// CNI version and name of the network in calls of the plugin.
+    pub(crate) network: (&'static str, &'static str),
 }
 
 pub(crate) fn v4(address: &str) -> Ipv4Addr {
@@ -225,7 +227,12 @@ impl World {
         let mut command = self.agent_command(&node);
         command.args(flags);
         let process = node.spawn("agent", command).unwrap();
-        let agent = Agent { process, socket: node.data_folder().unwrap().join("agent.sock"), node };
+        let agent = Agent {
+            process,
+            socket: node.data_folder().unwrap().join("agent.sock"),
+            node,
+            network: ("1.1.0", "landbridge"),
+        };
         agent.until_ready();
         agent
     }
@@ -269,9 +276,9 @@ impl Agent {
     }
 
     fn config(&self, more: &str) -> String {
-        let socket = self.socket.display();
+        let (socket, (version, name)) = (self.socket.display(), self.network);
         format!(
-            r#"{{"cniVersion":"1.1.0","name":"landbridge","type":"landbridge-cni","agentSocket":"{socket}"{more}}}"#
+            r#"{{"cniVersion":"{version}","name":"{name}","type":"landbridge-cni","agentSocket":"{socket}"{more}}}"#
         )
     }
 
