@@ -22,7 +22,7 @@ use self::maps::Maps;
 use crate::endpoint::Attachment;
 use crate::faults::{DELAY_INTERFACE, DelayLine, FaultError, FaultMaps};
 use crate::netlink::{HostAddress, Netlink, NetlinkError};
-use crate::node_network::{NodeNetwork, OVERLAY_INTERFACE, Uplinks};
+use crate::node_network::{NodeNetwork, OVERLAY_INTERFACE, Uplinks, set_kernel_parameters};
 use crate::routes::{self, RouteTable};
 use crate::sysctl::set_ipv6;
 
@@ -237,6 +237,13 @@ impl DatapathWriter {
                 warn!(error = chain(&error), "overlay interface not checked");
                 Ok(())
             }
+        }
+    }
+
+    /// Sets kernel parameters again that another program has changed, such as `sysctl --system`.
+    pub(crate) fn check_kernel_parameters(&self, has_ipv6: bool) {
+        if let Err(error) = set_kernel_parameters(&self.uplinks, has_ipv6) {
+            warn!(error = chain(&error), "kernel parameters not set");
         }
     }
 

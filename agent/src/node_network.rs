@@ -93,21 +93,27 @@ impl NodeNetwork {
         let has_ipv6 = cidr.has_ipv6();
         let overlay = set_up_overlay(netlink, mtu, has_ipv6).await?;
         set_addresses(netlink, overlay, cidr).await?;
-        sysctl::allow_forwarding()?;
-        sysctl::accept_asymmetric_routes(OVERLAY_INTERFACE)?;
-        for uplink in uplinks.iter() {
-            sysctl::accept_asymmetric_routes(&uplink.name)?;
-            if has_ipv6 {
-                sysctl::accept_router_advertisements(&uplink.name)?;
-            }
-        }
-        if has_ipv6 {
-            sysctl::allow_forwarding6()?;
-        }
+        set_kernel_parameters(uplinks, has_ipv6)?;
         warn_about_other_interfaces(netlink, uplinks, cidr).await?;
         let pod_mtu = if routing == Routing::Direct { mtu } else { overlay_mtu };
         Ok(Self { overlay, routing, pod_mtu, overlay_mtu, overlay_mtu4: mtu - OVERLAY_OVERHEAD })
     }
+}
+
+/// Sets the kernel parameters that forwarding needs, unless they have the right value.
+pub(crate) fn set_kernel_parameters(uplinks: &Uplinks, has_ipv6: bool) -> Result<(), SysctlError> {
+    sysctl::allow_forwarding()?;
+    sysctl::accept_asymmetric_routes(OVERLAY_INTERFACE)?;
+    for uplink in uplinks.iter().filter(|uplink| sysctl::has_interface(&uplink.name)) {
+        sysctl::accept_asymmetric_routes(&uplink.name)?;
+        if has_ipv6 {
+            sysctl::accept_router_advertisements(&uplink.name)?;
+        }
+    }
+    if has_ipv6 {
+        sysctl::allow_forwarding6()?;
+    }
+    Ok(())
 }
 
 /// Logs a warning for each further interface through which packets leave the node.

@@ -357,12 +357,13 @@ impl Reconciler {
         has_changed || has_settled
     }
 
-    /// Looks for changes by other programs: deleted interfaces, missing routes.
+    /// Looks for changes by other programs: deleted interfaces, missing routes, kernel parameters.
     ///
     /// # Errors
     /// [`NetworkChanged`].
     async fn audit(&mut self) -> Result<(), NetworkChanged> {
         self.datapath.check_overlay().await?;
+        self.datapath.check_kernel_parameters(self.endpoints.cidr().has_ipv6());
         self.check_addresses().await?;
         self.check_pod_cidr()?;
         let checked = self.endpoints.delete_without_interface(&mut self.datapath).await;

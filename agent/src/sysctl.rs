@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use rustix::mount::{MountFlags, mount_remount};
+use tracing::info;
 
 /// IPv4 parameters of the calling thread's network namespace.
 const FOLDER: &str = "/proc/sys/net/ipv4";
@@ -26,6 +27,11 @@ const LOOSE: u8 = 2;
 pub(crate) fn allow_forwarding() -> Result<(), SysctlError> {
     // Only if necessary, because this write resets other parameters of all interfaces.
     set(&setting("ip_forward"), 1, |now| now == 1)
+}
+
+/// Whether the interface exists.
+pub(crate) fn has_interface(interface: &str) -> bool {
+    reverse_path(interface).exists()
 }
 
 /// Replaces the strict reverse path filter of an interface by a loose one.
@@ -115,7 +121,9 @@ fn set(path: &Path, value: u8, is_accepted: impl FnOnce(u8) -> bool) -> Result<(
         }
         written => written,
     };
-    written.map_err(failed(path, value))
+    written.map_err(failed(path, value))?;
+    info!(parameter = %path.display(), value, "kernel parameter set");
+    Ok(())
 }
 
 /// Makes `/proc/sys` writable in the mount namespace of this process.

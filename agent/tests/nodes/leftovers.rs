@@ -6,6 +6,7 @@ use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::wait_until;
 
 use crate::mesh::{report, until_reached};
+use crate::outside::sh;
 use crate::ping_pong::PingPong;
 use crate::world::{Agent, DEADLINE, World, v4};
 
@@ -93,7 +94,7 @@ fn a_published_address_is_not_reused() {
 }
 
 #[test]
-fn a_foreign_route_stays_and_the_agents_route_follows_when_it_is_gone() {
+fn a_foreign_route_stays_and_the_agent_restores_its_route_and_forwarding() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
         return;
     }
@@ -108,7 +109,10 @@ fn a_foreign_route_stays_and_the_agents_route_follows_when_it_is_gone() {
     let routes = agent.node.run("ip", ["route", "show", "10.1.2.0/24"]).unwrap();
     let routes = String::from_utf8(routes.stdout).unwrap();
     assert!(routes.contains("proto static") && routes.lines().count() == 1, "{routes}");
+    // As `sysctl --system` does on a hardened node. The same check notices it.
+    sh(&node, "echo 0 > /proc/sys/net/ipv4/ip_forward");
     ip(&agent, &["route", "del", "10.1.2.0/24", "proto", "static"]);
+    wait_until("forwarding", || node.run("cat", ["/proc/sys/net/ipv4/ip_forward"]).unwrap().stdout == b"1\n");
     wait_until("the agent's own route", || agent.routes().contains("10.1.2.0/24 dev lb_vxlan"));
 }
 
