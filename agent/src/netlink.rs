@@ -76,7 +76,7 @@ pub(crate) struct HostAddress {
     pub(crate) interface: u32,
     pub(crate) address: IpAddr,
     pub(crate) prefix_len: u8,
-    /// For IPv6, a temporary address (RFC 8981). For IPv4, not the first one of its network.
+    /// For IPv6, a temporary (RFC 8981) or deprecated address. For IPv4, not the first one of its network.
     pub(crate) is_secondary: bool,
 }
 
@@ -181,7 +181,10 @@ impl Netlink {
         let found = messages.iter().filter(|message| message.header.scope != AddressScope::Link);
         let found = found.filter_map(|message| {
             let (interface, prefix_len) = (message.header.index, message.header.prefix_len);
-            let is_secondary = message.header.flags.contains(AddressHeaderFlags::Secondary);
+            let is_secondary = message
+                .header
+                .flags
+                .intersects(AddressHeaderFlags::Secondary | AddressHeaderFlags::Deprecated);
             Some(HostAddress { interface, address: address(&message.attributes)?, prefix_len, is_secondary })
         });
         Ok(found.collect())

@@ -216,11 +216,20 @@ fn uplink(link: &LinkMessage, wanted: &[IpAddr], addresses: &[HostAddress]) -> R
     if link.header.link_layer_type != LinkLayerType::Ether {
         return Err(UplinkError::NoEthernet(name(link).to_owned()));
     }
-    let own = || addresses.iter().filter(|found| found.interface == link.header.index && !found.is_secondary);
-    let first = |is_v4| {
-        // Virtual addresses, which may move to another node, mostly have no network.
-        let real = own().filter(|found| is_in_network(found)).chain(own()).map(|found| found.address);
-        wanted.iter().copied().chain(real).find(|address| address.is_ipv4() == is_v4)
+    let first = |is_v4: bool| {
+        let is_own =
+            |found: &&HostAddress| found.interface == link.header.index && found.address.is_ipv4() == is_v4;
+        let mut own: Vec<_> = addresses.iter().filter(is_own).collect();
+        if !is_v4 {
+            // The kernel lists the newest IPv6 address first.
+            own.reverse();
+        }
+        // Virtual addresses, which may move to another node, come later and mostly have no network.
+        let best = own
+            .into_iter()
+            .min_by_key(|found| (found.is_secondary, !is_in_network(found), is_unique_local(found.address)));
+        let wanted = wanted.iter().copied().find(|address| address.is_ipv4() == is_v4);
+        wanted.or(best.map(|found| found.address))
     };
     Ok(Uplink {
         name: name(link).to_owned(),
@@ -232,6 +241,11 @@ fn uplink(link: &LinkMessage, wanted: &[IpAddr], addresses: &[HostAddress]) -> R
 
 fn with_index(links: &[LinkMessage], index: u32) -> Option<&LinkMessage> {
     links.iter().find(|link| link.header.index == index)
+}
+
+/// Whether it is a private IPv6 address, which the internet cannot reply to (RFC 4193).
+const fn is_unique_local(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(address) if address.is_unique_local())
 }
 
 const fn is_in_network(found: &HostAddress) -> bool {
@@ -299,6 +313,20 @@ mod tests {
         (link.header.index, link.header.link_layer_type) = (index, kind);
         link.attributes = vec![LinkAttribute::IfName(name.to_owned()), LinkAttribute::Mtu(1500)];
         link
+    }
+
+    #[test]
+    fn pods_get_the_oldest_global_ipv6_address_that_is_not_deprecated() {
+        let newest_first =
+            [("2001:db8::100", false), ("2001:db8::2", false), ("fd00::2", false), ("2001:db8:1::2", true)];
+        let addresses = newest_first.map(|(address, is_secondary)| HostAddress {
+            interface: 2,
+            address: address.parse().unwrap(),
+            prefix_len: 64,
+            is_secondary,
+        });
+        let found = uplink(&link(2, "eth0", LinkLayerType::Ether), &[], &addresses).unwrap();
+        assert_eq!(found.addresses, [None, Some(addresses[1].address)]);
     }
 
     #[test]
