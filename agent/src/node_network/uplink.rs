@@ -95,6 +95,7 @@ impl fmt::Display for Uplinks {
         for (place, uplink) in self.iter().enumerate() {
             write!(f, "{}{}", if place > 0 { ", " } else { "" }, uplink.name)?;
             uplink.addresses.iter().flatten().try_for_each(|address| write!(f, " {address}"))?;
+            write!(f, " mtu {}", uplink.mtu)?;
         }
         Ok(())
     }
@@ -106,7 +107,7 @@ impl Uplink {
         let families = if has_ipv6 { 2 } else { 1 };
         let (now, before_it) = (&self.addresses[..families], &before.addresses[..families]);
         let has_all = now.iter().zip(before_it).all(|(now, before)| now.is_some() || before.is_none());
-        has_all && (self.index, now) != (before.index, before_it)
+        has_all && (self.index, self.mtu, now) != (before.index, before.mtu, before_it)
     }
 }
 
@@ -398,6 +399,7 @@ mod tests {
         assert!(!before.replace(&before, true) && !without_ipv4.replace(&before, true), "for a moment");
         assert!(before.replace(&without_ipv4, true));
         assert!(with(|uplink| uplink.index = 9).replace(&before, true));
+        assert!(with(|uplink| uplink.mtu = 1400).replace(&before, true));
         let without_ipv6 = with(|uplink| uplink.addresses[1] = None);
         assert!(before.replace(&without_ipv6, true) && !before.replace(&without_ipv6, false));
         let one = found(&["eth1"]).unwrap();

@@ -95,7 +95,7 @@ fn a_path_that_forwards_only_smaller_packets_is_reported() {
         return;
     }
     let world = World::start("path-mtu");
-    let (_one, two) = (world.start_agent("a1"), world.start_agent("a2"));
+    let (_one, mut two) = (world.start_agent("a1"), world.start_agent("a2"));
     let limit = || {
         let report = crate::mesh::report(&world, "a1")?;
         report.paths.values().next()?.values().next().map(|path| path.mtu)
@@ -106,6 +106,11 @@ fn a_path_that_forwards_only_smaller_packets_is_reported() {
     let found = wait_until("the limit to be found", || limit().filter(|mtu| *mtu > 0));
     // An Ethernet interface accepts 4 bytes more, for a VLAN.
     assert!((1340..=1354).contains(&found), "{found}");
+    assert_eq!(
+        two.process.wait(crate::world::DEADLINE).unwrap().code(),
+        Some(1),
+        "it starts anew with this MTU"
+    );
     sh(&two.node, "ip link set eth0 mtu 1500");
     wait_until("its end to be noticed", || limit() == Some(0));
 }
