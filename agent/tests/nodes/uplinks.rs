@@ -1,12 +1,14 @@
 //! Several uplinks, port conflicts, and access from outside.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 
 use landbridge_kvstore_schema::{
     LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName, Protocol,
 };
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Host, wait_until};
+use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto, sendto, socket};
 
 use crate::outside::{DROP_INVALID, OUTSIDE, sh, source_seen};
 use crate::sockets::{PORT, serve};
@@ -23,8 +25,8 @@ fn add_interface(node: &Host, outside: &Host) {
     sh(
         node,
         &format!(
-            "ip link add eth1 type veth peer name second netns {there}; ip address add {SECOND}/24 dev eth1; \
-             ip link set eth1 up"
+            "ip link add eth1 type veth peer name second netns {there}; ip link set eth1 up; \
+             ip address add {SECOND}/24 dev eth1"
         ),
     );
     sh(outside, &format!("ip address add {SECOND_OUTSIDE}/24 dev second; ip link set second up"));
@@ -58,6 +60,22 @@ fn all_uplinks_masquerade_pods_and_offer_services() {
     sh(&node, &format!("ip route replace default via {SECOND_OUTSIDE}"));
     sh(&wan, "ip address add 198.51.100.1/32 dev lo");
     assert_eq!(source_seen(&world.host("a1p1"), &wan, v4("198.51.100.1").into()), Some(v4(SECOND).into()));
+
+    // A reset of the driver creates the interface again, and a new lease changes its address.
+    let leased = IpAddr::from(v4("192.0.2.2"));
+    let mut until_used = |own: IpAddr| {
+        assert_eq!(agent.process.wait(crate::world::DEADLINE).unwrap().code(), Some(1));
+        agent.process.restart().unwrap();
+        agent.until_ready();
+        let pod = world.host("a1p1");
+        wait_until("a connection", || source_seen(&pod, &wan, v4(SECOND_OUTSIDE).into()) == Some(own));
+        wait_until("a response", || answers(&wan, own));
+    };
+    sh(&node, &format!("ip route replace default via {OUTSIDE}; ip link delete eth1"));
+    add_interface(&node, &wan);
+    until_used(v4(SECOND).into());
+    sh(&node, &format!("ip address delete {SECOND}/24 dev eth1; ip address add {leased}/24 dev eth1"));
+    until_used(leased);
 }
 
 #[test]
@@ -127,6 +145,64 @@ fn without_masquerading_pods_pass_a_firewall_that_tracks_connections() {
     wait_until("a connection to the outside", || source_seen(&pod, &wan, v4(OUTSIDE).into()) == Some(own));
     wait_until("a connection to a node", || source_seen(&pod, &other, world.address("a2")) == Some(own));
     assert_eq!(source_seen(&wan, &pod, own), Some(v4(OUTSIDE).into()));
+}
+
+/// More half-open connections than there are ports for masquerading.
+const FLOOD: u32 = 25_000;
+
+#[test]
+fn a_flood_of_half_open_connections_closes_no_node_port() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+        return;
+    }
+    let world = World::start("flood");
+    let (_one, two) = (world.start_agent("a1"), world.start_agent("a2"));
+    let pod = world.add_pod(&two, "a2p1");
+    serve(&world.host("a2p1"), pod, "near");
+    publish_service(&world, pod);
+    let (node, wan) = (v4(&world.address("a1").to_string()), world.host("wan"));
+    let to = SocketAddr::from((node, 30_080));
+    wait_until("a response", || answers(&wan, node.into()));
+    let mut idle = wan.inside(|| TcpStream::connect(to)).unwrap().unwrap();
+    idle.set_read_timeout(Some(crate::world::DEADLINE)).unwrap();
+    let mut exchange = || idle.write_all(b"?").and_then(|()| idle.read_exact(&mut [0; 4]));
+    exchange().unwrap();
+
+    sh(&wan, "ip route add blackhole 198.18.0.0/15");
+    let raw =
+        wan.inside(|| socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW))).unwrap().unwrap();
+    for number in 0..FLOOD {
+        let source = Ipv4Addr::from_bits(v4("198.18.0.0").to_bits() + number);
+        sendto(&raw, &syn(source, node, to.port()), SendFlags::empty(), &to).unwrap();
+    }
+    // Half-open connections expire after 30 s, and give way long before.
+    wait_until("a response after the flood", || answers(&wan, node.into()));
+    exchange().unwrap();
+}
+
+/// An IPv4 packet with a TCP SYN. The kernel fills in the length and the checksum of the IP header.
+fn syn(source: Ipv4Addr, destination: Ipv4Addr, port: u16) -> Vec<u8> {
+    const TCP: u8 = 6;
+    let addresses = [source.octets(), destination.octets()].concat();
+    let mut segment = [999, port, 0, 1, 0, 0, 0x5002, 1000, 0, 0];
+    let words = addresses
+        .as_chunks()
+        .0
+        .iter()
+        .copied()
+        .map(u16::from_be_bytes)
+        .chain([TCP.into(), 20])
+        .chain(segment);
+    segment[8] = !words.fold(0u16, |sum, word| {
+        let (sum, carry) = sum.overflowing_add(word);
+        sum + u16::from(carry)
+    });
+    [
+        &[0x45, 0, 0, 0, 0, 0, 0, 0, 64, TCP, 0, 0],
+        &addresses[..],
+        segment.map(u16::to_be_bytes).as_flattened(),
+    ]
+    .concat()
 }
 
 /// Publishes a service with a node port and this pod as backend.

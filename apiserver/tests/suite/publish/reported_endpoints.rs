@@ -192,3 +192,15 @@ fn zones_and_runs_of_a_job_share_an_identity() {
     assert_eq!(identities.len(), 1, "{identities:?}");
     assert!(identities[0].1.starts_with("k8s:app=web;k8s:io.cilium"), "{identities:?}");
 }
+
+/// CVE-2020-8554
+#[test]
+fn external_ips_can_be_disabled() {
+    let objects = objects(&format!("{NODE}{}", service("ports: [{port: 80}], externalIPs: [192.0.2.7]")));
+    for is_allowed in [true, false] {
+        let mut facts = facts("a", 1);
+        facts.allows_external_ips = is_allowed;
+        let (found, _) = publish(&objects, &facts);
+        assert_eq!(found["landbridge/local/services/default/web"].contains("192.0.2.7"), is_allowed);
+    }
+}
