@@ -177,13 +177,16 @@ impl Endpoints {
             match request {
                 PendingRequest::Allocate { reply, .. } if reply.is_closed() => {}
                 PendingRequest::Activate { reply, .. } if reply.is_closed() => {}
-                PendingRequest::Allocate { attachment, pod, reply } => match mesh.pod(&pod) {
-                    Some(published) => {
-                        let mtu = datapath.network().pod_mtu;
-                        drop(reply.send(self.allocate(&attachment, &pod, published, mtu)));
+                // Without all records, the node may have another `PodCIDR` by now.
+                PendingRequest::Allocate { attachment, pod, reply } => {
+                    match mesh.pod(&pod).filter(|_| mesh.is_complete()) {
+                        Some(published) => {
+                            let mtu = datapath.network().pod_mtu;
+                            drop(reply.send(self.allocate(&attachment, &pod, published, mtu)));
+                        }
+                        None => self.pending.push(PendingRequest::Allocate { attachment, pod, reply }),
                     }
-                    None => self.pending.push(PendingRequest::Allocate { attachment, pod, reply }),
-                },
+                }
                 PendingRequest::Activate { attachment, reply } => {
                     match self.is_in_maps(&attachment, datapath) {
                         None => drop(reply.send(Err(UnknownEndpoint(attachment).into()))),

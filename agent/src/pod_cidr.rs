@@ -73,6 +73,15 @@ impl PodCidr {
         [Some(self.first), self.second.map(IpPrefix::V6)].into_iter().flatten()
     }
 
+    /// Returns the range that replaces one of these, if the node has the ranges `published` now, IPv4 first.
+    ///
+    /// An additional or a missing IPv6 range replaces none: pods keep their addresses.
+    pub(crate) fn replacement(self, published: &[IpPrefix]) -> Option<IpPrefix> {
+        let second = published.iter().find(|range| range.network().is_ipv6());
+        let pairs = self.prefixes().zip(published.first().into_iter().chain(second));
+        pairs.filter(|(own, new)| own != *new).map(|(_, new)| *new).next()
+    }
+
     /// Whether pods have addresses of the family of `address`.
     pub(crate) fn has_family_of(self, address: IpAddr) -> bool {
         self.prefixes().any(|range| range.network().is_ipv4() == address.is_ipv4())
@@ -212,6 +221,18 @@ pub(crate) mod tests {
         assert_eq!(of("10.1.2.0/24,fd10:1:2::ff00/120", "10.1.2.255"), ["10.1.2.255", "fd10:1:2::ffff"]);
         let error = parse("10.1.2.0/24,fd10:1:2::/121").unwrap_err().to_string();
         assert!(error.contains("fd10:1:2::/121") && error.contains("/120"), "{error}");
+    }
+
+    #[test]
+    fn a_changed_range_of_each_family_is_noticed() {
+        let replacement = |published: &[&str]| {
+            let published: Vec<IpPrefix> = published.iter().map(|range| range.parse().unwrap()).collect();
+            cidr("10.1.2.0/24,fd10:1:2::/64").replacement(&published).map(|range| range.to_string())
+        };
+        assert_eq!(replacement(&[]), None);
+        assert_eq!(replacement(&["10.1.2.0/24", "10.1.9.0/24", "fd10:1:2::/64"]), None);
+        assert_eq!(replacement(&["10.1.7.0/24", "fd10:1:2::/64"]).unwrap(), "10.1.7.0/24");
+        assert_eq!(replacement(&["10.1.2.0/24", "fd10:1:7::/64"]).unwrap(), "fd10:1:7::/64");
     }
 
     #[test]

@@ -31,7 +31,7 @@ use landbridge_bpf_loader::Datapath;
 use landbridge_daemon::chain;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::FeedEvent;
-use landbridge_kvstore_schema::{FailoverReport, Keyspace, NamespacedName};
+use landbridge_kvstore_schema::{FailoverReport, IpPrefix, Keyspace, NamespacedName};
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
@@ -217,6 +217,7 @@ impl Reconciler {
                     for (feed, event) in batch.drain(..) {
                         self.handle_store_event(feed, event);
                     }
+                    self.notice_pod_cidr();
                     false
                 }
                 _ = audit.tick() => {
@@ -308,29 +309,36 @@ impl Reconciler {
         }
     }
 
+    /// Refuses new pods while the node has another `PodCIDR` than the agent uses. Returns that range.
+    fn notice_pod_cidr(&mut self) -> Option<IpPrefix> {
+        let current = self.endpoints.cidr();
+        let node = self.mesh.own_node().filter(|_| self.mesh.is_complete());
+        let next = node.and_then(|node| current.replacement(&node.pod_cidrs().collect::<Vec<_>>()));
+        if self.endpoints.set_next_cidr(next)
+            && let Some(published) = next
+            && self.endpoints.iter().next().is_some()
+        {
+            error!(
+                current = %current.first(),
+                %published,
+                "PodCIDR of the node changed, no new pod can start: drain the node, and delete the pods of DaemonSets"
+            );
+        }
+        next
+    }
+
     /// Follows a changed `PodCIDR` when the last pod is gone. Until then, pods have addresses from the old one.
     ///
     /// # Errors
     /// [`NetworkChanged::PodCidr`]: the next agent uses the new one.
     fn check_pod_cidr(&mut self) -> Result<(), NetworkChanged> {
-        let current = self.endpoints.cidr().first();
-        let node = self.mesh.own_node().filter(|_| self.mesh.is_complete());
-        let published = node.and_then(|node| node.pod_cidrs().next());
-        let Some(published) = published.filter(|published| *published != current) else {
-            self.endpoints.set_next_cidr(None);
-            return Ok(());
-        };
-        if self.endpoints.iter().next().is_none() {
+        if let Some(published) = self.notice_pod_cidr()
+            && self.endpoints.iter().next().is_none()
+        {
             match self.endpoints.forget_cidr() {
                 Ok(()) => return Err(NetworkChanged::PodCidr(published)),
                 Err(error) => warn!(error = chain(&error), "the node keeps its PodCIDR"),
             }
-        } else if self.endpoints.set_next_cidr(Some(published)) {
-            error!(
-                %current,
-                %published,
-                "PodCIDR of the node changed, no new pod can start: drain the node, and delete the pods of DaemonSets"
-            );
         }
         Ok(())
     }

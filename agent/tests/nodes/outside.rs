@@ -79,8 +79,12 @@ fn a_node_takes_a_new_pod_cidr_when_its_last_pod_is_gone() {
     let mut agent = world.start_agent("a1");
     assert_eq!(world.add_pod(&agent, "a1p1"), v4("10.1.1.3"));
     world.publish_node("a1", "10.1.7.0/24");
-    wait_until("the agent to notice", || agent.process.log().contains("drain the node"));
+    world.publish_pod("a1p2");
+    // As after a reboot: the kubelet asks at once.
+    agent.process.restart().unwrap();
+    agent.until_ready();
     let refused = agent.cni(&world, "ADD", "a1p2").unwrap_err();
+    assert!(agent.process.log().contains("drain the node"));
     assert_eq!(refused["code"], 11, "{refused}");
     agent.cni(&world, "DEL", "a1p1").unwrap();
     assert_eq!(agent.process.wait(crate::world::DEADLINE).unwrap().code(), Some(1));
