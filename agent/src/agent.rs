@@ -338,7 +338,7 @@ async fn store_addresses(endpoints: &[String]) -> BTreeSet<SocketAddr> {
 /// Logs what the agent found on the node.
 fn log_environment(datapath: &Datapath, config: &Config) {
     warn_about_conflicts(&config.masquerade_ports);
-    log_dropping_chains();
+    log_dropping_chains(config.masquerade);
     let Kernel { release, missing } = datapath.kernel();
     for feature in missing {
         let fallback = feature.fallback().unwrap_or_default();

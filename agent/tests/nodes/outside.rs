@@ -64,10 +64,29 @@ fn pods_reach_other_nodes_and_the_world_under_the_address_of_their_node() {
     assert_eq!(source_seen(&pod, &other, there), Some(own));
 
     sh(&node, "iptables-nft -A INPUT -j ACCEPT; iptables-nft -P INPUT DROP");
+    // firewalld and the images of some clouds accept by policy, and reject in their last rule.
+    sh(
+        &node,
+        "iptables-nft -t security -A INPUT -j ACCEPT; iptables-nft -t security -A INPUT -m comment --comment last -j DROP",
+    );
+    for (table, last) in [("rejects", "reject"), ("harmless", "tcp dport 23 drop")] {
+        sh(
+            &node,
+            &format!(
+                "nft 'table inet {table} {{ chain in {{ type filter hook input priority 0; meta length > 0 accept; {last}; }}; }}'"
+            ),
+        );
+    }
     one.process.restart().unwrap();
     one.until_ready();
     let log = one.process.log();
-    assert!(log.contains(r#"accepts UDP port 8472 from other nodes chain="filter INPUT""#), "{log}");
+    for chain in ["filter INPUT", "security INPUT", "rejects in"] {
+        assert!(
+            log.contains(&format!(r#"UDP port 8472 from other nodes chain="{chain}""#)),
+            "{chain}: {log}"
+        );
+    }
+    assert!(log.contains("rules of iptables-legacy") && !log.contains("harmless"), "{log}");
 }
 
 #[test]
