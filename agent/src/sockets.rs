@@ -1,7 +1,7 @@
 //! Closes sockets if their backend was removed or its node is lost. Then applications connect again.
 //!
 //! ```text
-//! maps changed ─► list the sockets of every pod ─► NodeView: which connections are stale? ─► destroy them
+//! maps changed ─► is any backend of a socket stale? ─► list the sockets of every pod ─► destroy the stale ones
 //! ```
 //!
 //! Each check looks at all sockets, not at what changed. So an agent that starts also finds what it missed.
@@ -27,7 +27,7 @@ use tracing::{debug, info, warn};
 pub(crate) use self::listening::{Listening, listening};
 
 use self::diagnosis::Diagnosis;
-use self::message::{ConnectedSocket, SocketName};
+use self::message::{ConnectedSocket, SocketName, TCP, UDP};
 use crate::network_namespace;
 use crate::view::{NodeView, QueryError, ServiceConnection};
 
@@ -70,7 +70,24 @@ impl SocketTerminator {
         pending().await
     }
 
+    /// Whether a socket may be stale, according to the BPF maps. Reading them is much cheaper than listing sockets, for
+    /// which the kernel walks through its table of connections once for each pod.
+    async fn may_have_stale_sockets(&self) -> Result<bool, QueryError> {
+        let connected = Arc::clone(&self.connected);
+        let Ok(Ok(translations)) = spawn_blocking(move || connected.translations()).await else {
+            return Ok(true);
+        };
+        // The maps do not have the protocol.
+        let with_protocols =
+            |translation| [TCP, UDP].map(|protocol| ServiceConnection { protocol, translation });
+        let connections = translations.into_iter().flat_map(with_protocols).collect();
+        Ok(self.view.stale_connections(connections).await?.contains(&true))
+    }
+
     async fn check(&self) -> Result<(), QueryError> {
+        if !self.may_have_stale_sockets().await? {
+            return Ok(());
+        }
         let endpoints = self.view.endpoints().await?.into_iter();
         let activations = endpoints.filter_map(|endpoint| endpoint.record.activation);
         let paths: Vec<PathBuf> = activations.map(|activation| activation.network_namespace.into()).collect();

@@ -23,7 +23,7 @@ pub(crate) struct PartialBatch {
     pub(crate) source: io::Error,
 }
 
-/// Passes every entry of a hash or a trie to `visit` once. It may miss entries that are written at the same
+/// Passes every entry of a hash, a trie or an array to `visit` once. It may miss entries that are written at the same
 /// time.
 pub(crate) fn read<K: Pod + Default, V: Pod + Default>(
     map: BorrowedFd<'_>,

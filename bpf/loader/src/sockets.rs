@@ -1,14 +1,16 @@
 //! Sockets that are connected to services, and the cookie of a network namespace.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 
 use aya::Ebpf;
-use aya::maps::{Array, HashMap, MapData, MapError as KernelError};
+use aya::maps::{Array, HashMap, IterableMap as _, MapData, MapError as KernelError};
 use landbridge_bpf_maps::{ConnectedSocket, SocketTranslation};
 use rustix::net::{AddressFamily, SocketType};
 
+use crate::batch;
 use crate::datapath_maps::take;
 use crate::error::{DatapathError, MapError};
 use crate::map_specs::{CONNECTED, SOCKET_SERVICE};
@@ -45,6 +47,25 @@ impl ConnectedSockets {
         let rest =
             HashMap::try_from(take(object, SOCKET_SERVICE)?).map_err(MapError::reading(SOCKET_SERVICE))?;
         Ok(Self { connected, rest })
+    }
+
+    /// Returns the pairs of service and backend that any socket of the node is connected to.
+    ///
+    /// # Errors
+    /// [`MapError::Kernel`].
+    pub fn translations(&self) -> Result<BTreeSet<SocketTranslation>, MapError> {
+        let mut found = BTreeSet::new();
+        batch::read(self.connected.map().fd().as_fd(), |_: u32, socket: ConnectedSocket| {
+            if socket.socket_cookie != 0 {
+                found.insert(socket.translation);
+            }
+        })
+        .map_err(|source| MapError::reading(CONNECTED)(source.into()))?;
+        batch::read(self.rest.map().fd().as_fd(), |_: u64, translation: SocketTranslation| {
+            found.insert(translation);
+        })
+        .map_err(|source| MapError::reading(SOCKET_SERVICE)(source.into()))?;
+        Ok(found)
     }
 
     /// Returns the service that the socket with this cookie has called, and its backend.
