@@ -11,7 +11,7 @@
 //!   writer.
 //! - An interface without programs lets every packet through. So programs are attached before the endpoint is
 //!   activated, and on deletion the interface goes first, then its programs, then the address.
-//! - What is in memory is on disk, see [`EndpointTable`].
+//! - Activated endpoints are on disk, see [`EndpointTable`].
 
 mod published;
 mod requests;
@@ -213,7 +213,7 @@ impl Endpoints {
         // Other nodes still map a published address to the identity of the pod that had it last.
         let is_reserved = |address: IpAddr| self.published.contains(address);
         let identity = published.identity;
-        let record = block_in_place(|| self.table.allocate(attachment, pod, is_reserved))?;
+        let record = self.table.allocate(attachment, pod, is_reserved)?;
         info!(%pod, address = %record.address, endpoint = record.id, identity, "endpoint allocated");
         Ok(Allocation {
             addresses: cidr.of_each_family(record.address).collect(),
@@ -335,7 +335,7 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Deletes endpoints whose ADD did not finish before the previous agent ended.
+    /// Deletes endpoints whose ADD did not finish before the previous agent ended. Only older versions save them.
     ///
     /// If the CNI plugin is still running, its next request fails with [`EndpointError::Unknown`] and it
     /// cleans up.

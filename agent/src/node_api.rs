@@ -200,10 +200,9 @@ fn status(error: &EndpointError) -> Status {
         }
         EndpointError::Unknown(_) => Status::not_found(message),
         EndpointError::Broken { .. } => Status::failed_precondition(message),
-        EndpointError::Allocate(AllocateError::State(_))
-        | EndpointError::Interface(_)
-        | EndpointError::Datapath(_)
-        | EndpointError::State(_) => Status::internal(message),
+        EndpointError::Interface(_) | EndpointError::Datapath(_) | EndpointError::State(_) => {
+            Status::internal(message)
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! All endpoints of the node, in memory and on disk.
+//! All endpoints of the node in memory, and the activated ones on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,8 +25,6 @@ pub(crate) enum AllocateError {
     /// Two attachments have the same hash.
     #[error("another container has the host interface {0}: call ADD again with another container id")]
     NameTaken(String),
-    #[error(transparent)]
-    State(#[from] StateError),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -76,6 +74,8 @@ impl EndpointTable {
     ///
     /// An address for which `is_reserved` returns true is used only if no other is free.
     ///
+    /// The endpoint is saved when it is activated. If the agent ends before, the CNI plugin removes its interface.
+    ///
     /// # Errors
     /// [`AllocateError`]; nothing is allocated then.
     pub(crate) fn allocate(
@@ -108,7 +108,6 @@ impl EndpointTable {
             host_interface,
             activation: None,
         };
-        self.state.save_endpoint(&record)?;
         self.last = Some(address);
         Ok(self.records.entry(attachment.clone()).or_insert(record))
     }
@@ -185,6 +184,7 @@ mod tests {
         first.activate(&attachment(1), activation()).unwrap();
         first.allocate(&attachment(2), &pod(2), |_| false).unwrap();
         first.release(&attachment(2)).unwrap().unwrap();
+        first.allocate(&attachment(3), &pod(3), |_| false).unwrap();
         drop(first);
 
         let second = table(folder.path(), "10.1.2.0/24");
@@ -224,6 +224,7 @@ mod tests {
             for (allocates, number) in calls {
                 if allocates {
                     first.allocate(&attachment(number), &pod(number), |_| false).unwrap();
+                    first.activate(&attachment(number), activation()).unwrap();
                 } else {
                     first.release(&attachment(number)).unwrap();
                 }
