@@ -56,6 +56,9 @@ use crate::view::{NodeState, Query, SyncStatus};
 const BATCH_LEN: usize = 4096;
 /// Longest pause between two passes while events arrive.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// A pass that computes everything is followed by a pause of this many times its duration, up to [`BATCH_PAUSE`].
+const BATCH_FACTOR: u32 = 9;
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of problems in a node report.
 const MAX_REPORTED: usize = 10;
 /// Maximum number of failovers in a node report, and of services without backends in the metrics.
@@ -431,7 +434,8 @@ impl Reconciler {
         let duration = begin.elapsed();
         self.outputs.pass_duration.observe(duration.as_secs_f64());
         // An immediate retry would fail again.
-        let pause = if self.datapath.has_failed_writes() { MAX_PAUSE } else { duration.min(MAX_PAUSE) };
+        let pause =
+            if self.datapath.has_failed_writes() { MAX_PAUSE } else { pause_after(duration, is_complete) };
         self.next_pass = Instant::now() + pause;
     }
 
@@ -531,6 +535,12 @@ impl Reconciler {
     }
 }
 
+/// Returns how long store events wait after a pass. A series of new services needs few passes in this way.
+fn pause_after(pass: Duration, is_complete: bool) -> Duration {
+    let for_batch = if is_complete { (pass * BATCH_FACTOR).min(BATCH_PAUSE) } else { Duration::ZERO };
+    pass.clamp(for_batch, MAX_PAUSE)
+}
+
 /// The time in milliseconds since 1970.
 fn unix_millis() -> i64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -550,4 +560,16 @@ fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
         *current = value;
         has_changed
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_passes_that_compute_everything_get_a_longer_pause() {
+        let pause = |millis, is_complete| pause_after(Duration::from_millis(millis), is_complete).as_millis();
+        assert_eq!([2, 20, 200, 2000].map(|millis| pause(millis, true)), [18, 50, 200, 500]);
+        assert_eq!([2, 20, 200, 2000].map(|millis| pause(millis, false)), [2, 20, 200, 500]);
+    }
 }
