@@ -144,6 +144,19 @@ fn a_node_is_reachable_again_after_two_seconds_of_replies() {
     }
 }
 
+/// Connections to a lost node are closed.
+#[test]
+fn a_link_that_breaks_for_two_and_a_half_seconds_loses_no_node() {
+    for begin in (3_000..4_000).step_by(50).map(millis) {
+        let mut network = Network::new(&[B1]);
+        for _ in 0..100 {
+            network.run(millis(100), |_, at| (at < begin || at >= begin + millis(2_500)).then(|| millis(10)));
+            assert!(network.prober.reachability().lost.is_empty(), "{begin:?}: {:?}", network.elapsed());
+        }
+        assert!(matches!(network.changes[..], [(_, false), (_, true)]), "{:?}", network.changes);
+    }
+}
+
 #[test]
 fn an_unstable_node_stays_unreachable() {
     let mut network = Network::new(&[B1]);
