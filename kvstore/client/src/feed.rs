@@ -6,6 +6,7 @@
 //!
 //! When the queue is full, the task stops reading, and later changes stay in the store's history.
 
+mod key_map;
 mod state;
 #[cfg(test)]
 mod tests;

@@ -15,9 +15,8 @@
 //! - Revisions are only compared within one history. A store has a new history if its cluster ID changes or
 //!   its revision decreases.
 
-use std::collections::BTreeMap;
-
 use super::FeedEvent;
+use super::key_map::KeyMap;
 use crate::error::ClientError;
 use crate::key_value::{Header, KeyValue};
 use crate::page::{Page, Position};
@@ -92,7 +91,7 @@ struct Delivered {
 #[derive(Debug)]
 pub(crate) struct FeedState {
     phase: Phase,
-    delivered: BTreeMap<String, Delivered>,
+    delivered: KeyMap<Delivered>,
     /// A feed with more keys ends.
     max_keys: usize,
     cluster_id: Option<u64>,
@@ -108,7 +107,7 @@ impl FeedState {
     pub(crate) fn new(max_keys: usize) -> Self {
         Self {
             phase: Phase::Listing { rest: None, in_doubt: false },
-            delivered: BTreeMap::new(),
+            delivered: KeyMap::new(),
             max_keys,
             cluster_id: None,
             reached: 0,
@@ -202,9 +201,11 @@ impl FeedState {
             self.phase = Phase::Listing { rest: Some(Position { start, revision }), in_doubt: false };
             return events;
         }
-        let list = self.lists;
-        let vanished = self.delivered.extract_if(.., |_, key| key.list != list);
-        events.extend(vanished.map(|(key, _)| FeedEvent::Delete { key, revision }));
+        let vanished: Vec<_> = self.delivered.iter().filter(|(_, key)| key.list != self.lists).collect();
+        for (key, _) in vanished {
+            self.delivered.remove(&key);
+            events.push(FeedEvent::Delete { key, revision });
+        }
         events.push(FeedEvent::Synced { revision });
         self.phase = Phase::Watching;
         self.interrupted = false;
@@ -217,7 +218,7 @@ impl FeedState {
         let list = self.lists;
         let changed = key_values.into_iter().filter(|kv| {
             let now = Delivered { mod_revision: kv.mod_revision, list };
-            let before = self.delivered.insert(kv.key.clone(), now);
+            let before = self.delivered.insert(&kv.key, now);
             before.is_none_or(|before| before.mod_revision != now.mod_revision)
         });
         changed.map(FeedEvent::Upsert).collect()
@@ -232,7 +233,7 @@ impl FeedState {
             match change {
                 Change::Put(key_value) => {
                     let delivered = Delivered { mod_revision: key_value.mod_revision, list: self.lists };
-                    self.delivered.insert(key_value.key.clone(), delivered);
+                    self.delivered.insert(&key_value.key, delivered);
                     events.push(FeedEvent::Upsert(key_value));
                 }
                 Change::Delete { key, revision } => {

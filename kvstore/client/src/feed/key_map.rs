@@ -1,0 +1,188 @@
+//! A sorted map that needs little memory for keys with long common prefixes.
+//!
+//! ```text
+//! "" ─────────────────► prefix "ip/paris/10.1.0."  suffixes "1" "10" "11" …
+//! "ip/paris/10.1.0.4" ► prefix "ip/paris/10.1."    suffixes "0.4" "0.40" … "1.7"
+//! ```
+//!
+//! A key is in the last block that does not start after it. The first block starts at `""`, and only it may be empty.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Included, Unbounded};
+
+/// Keys in a new block. It is divided when it has twice as many.
+const BLOCK_LEN: usize = 24;
+
+#[derive(Debug)]
+pub(super) struct KeyMap<V> {
+    blocks: BTreeMap<String, Block<V>>,
+    len: usize,
+}
+
+/// Neighbouring keys, in their order.
+#[derive(Debug)]
+struct Block<V> {
+    /// The start of all keys.
+    prefix: String,
+    /// The rest of each key, without separators.
+    suffixes: String,
+    /// The length of each suffix, and the value.
+    entries: Vec<(usize, V)>,
+}
+
+/// The place of a key in a block.
+struct Place {
+    index: usize,
+    /// In `suffixes`.
+    offset: usize,
+    is_present: bool,
+}
+
+impl<V: Copy> KeyMap<V> {
+    pub(super) fn new() -> Self {
+        Self { blocks: BTreeMap::from([(String::new(), Block::new(&[]))]), len: 0 }
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns the former value.
+    pub(super) fn insert(&mut self, key: &str, value: V) -> Option<V> {
+        let (_, block) = self.block_of(key);
+        match block.find(key) {
+            Some(Place { index, is_present: true, .. }) => {
+                return Some(std::mem::replace(&mut block.entries[index].1, value));
+            }
+            Some(Place { index, offset, .. }) if block.entries.len() < 2 * BLOCK_LEN => {
+                let suffix = &key[block.prefix.len()..];
+                block.suffixes.insert_str(offset, suffix);
+                block.entries.insert(index, (suffix.len(), value));
+            }
+            // The block is full, or its prefix is too long for this key.
+            _ => {
+                let mut all: Vec<_> = block.iter().collect();
+                all.insert(all.partition_point(|(other, _)| other.as_str() < key), (key.to_owned(), value));
+                let (first, second) =
+                    all.split_at(if all.len() > 2 * BLOCK_LEN { BLOCK_LEN } else { all.len() });
+                *block = Block::new(first);
+                if let Some((start, _)) = second.first() {
+                    self.blocks.insert(start.clone(), Block::new(second));
+                }
+            }
+        }
+        self.len += 1;
+        None
+    }
+
+    pub(super) fn remove(&mut self, key: &str) -> Option<V> {
+        let (start, block) = self.block_of(key);
+        let Place { index, offset, .. } = block.find(key).filter(|place| place.is_present)?;
+        let (len, value) = block.entries.remove(index);
+        block.suffixes.drain(offset..offset + len);
+        if block.entries.is_empty() && !start.is_empty() {
+            let start = start.clone();
+            self.blocks.remove(&start);
+        }
+        self.len -= 1;
+        Some(value)
+    }
+
+    /// Returns keys and values in the order of the keys.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (String, V)> {
+        self.blocks.values().flat_map(Block::iter)
+    }
+
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+        self.blocks.values_mut().flat_map(|block| &mut block.entries).map(|(_, value)| value)
+    }
+
+    /// Returns the block for a key, with its start.
+    fn block_of(&mut self, key: &str) -> (&String, &mut Block<V>) {
+        let mut before = self.blocks.range_mut::<str, _>((Unbounded, Included(key)));
+        before.next_back().expect("the first block starts at the empty key")
+    }
+}
+
+impl<V: Copy> Block<V> {
+    /// `sorted` has keys with their values.
+    fn new(sorted: &[(String, V)]) -> Self {
+        let ends = sorted.first().zip(sorted.last());
+        let prefix = ends.map_or("", |((first, _), (last, _))| common_prefix(first, last));
+        Self {
+            prefix: prefix.to_owned(),
+            suffixes: sorted.iter().map(|(key, _)| &key[prefix.len()..]).collect(),
+            entries: sorted.iter().map(|(key, value)| (key.len() - prefix.len(), *value)).collect(),
+        }
+    }
+
+    /// Returns `None` if the key does not start with the prefix.
+    fn find(&self, key: &str) -> Option<Place> {
+        let wanted = key.strip_prefix(self.prefix.as_str())?;
+        let mut offset = 0;
+        for (index, (len, _)) in self.entries.iter().enumerate() {
+            let suffix = &self.suffixes[offset..offset + len];
+            if suffix >= wanted {
+                return Some(Place { index, offset, is_present: suffix == wanted });
+            }
+            offset += len;
+        }
+        Some(Place { index: self.entries.len(), offset, is_present: false })
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (String, V)> {
+        let mut rest = self.suffixes.as_str();
+        self.entries.iter().map(move |(len, value)| {
+            let suffix;
+            (suffix, rest) = rest.split_at(*len);
+            ([self.prefix.as_str(), suffix].concat(), *value)
+        })
+    }
+}
+
+fn common_prefix<'a>(one: &'a str, other: &str) -> &'a str {
+    let common = one.chars().zip(other.chars()).take_while(|(a, b)| a == b);
+    &one[..common.map(|(character, _)| character.len_utf8()).sum::<usize>()]
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        /// The last two letters have the same first byte.
+        #[test]
+        fn it_behaves_like_a_b_tree(
+            changes in prop::collection::vec(("[abäö]{0,5}", prop::option::weighted(0.7, any::<u8>())), 0..800),
+        ) {
+            let (mut map, mut model) = (KeyMap::new(), BTreeMap::new());
+            for (key, value) in changes {
+                if let Some(value) = value {
+                    prop_assert_eq!(map.insert(&key, value), model.insert(key.clone(), value));
+                } else {
+                    prop_assert_eq!(map.remove(&key), model.remove(&key));
+                }
+                prop_assert_eq!(map.len(), model.len());
+            }
+            prop_assert!(map.iter().eq(model.clone()));
+            for (key, value) in model {
+                prop_assert_eq!(map.remove(&key), Some(value));
+            }
+            prop_assert_eq!(map.blocks.len(), 1);
+        }
+    }
+
+    #[test]
+    fn a_common_prefix_is_stored_once_in_a_block() {
+        let mut map = KeyMap::new();
+        for number in 0..1_000 {
+            map.insert(&format!("cilium/cache/ip/v1/paris/10.1.{}.{}", number / 250, number % 250), ());
+        }
+        let bytes: usize = map.blocks.values().map(|block| block.prefix.len() + block.suffixes.len()).sum();
+        assert!(bytes < 6 * map.len(), "{bytes} bytes");
+    }
+}
