@@ -484,7 +484,7 @@ impl Mesh {
     fn backends(&self, name: &NamespacedName, service: &LocalService) -> BTreeSet<IpAddr> {
         let remote = self.peers.values().filter(|_| service.global);
         let remote = remote.filter_map(|peer| peer.records.services().get(name));
-        let remote = remote.flat_map(|service| service.backends.iter().map(|(address, _)| *address));
+        let remote = remote.flat_map(|service| service.backends().map(|(address, _)| *address));
         service.all_backends().map(|(address, _)| *address).chain(remote).collect()
     }
 

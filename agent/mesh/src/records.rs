@@ -9,15 +9,19 @@
 //! A record can arrive before the configuration of its cluster, which has the ID. The order makes no
 //! difference.
 
+mod remote_service;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    Backend, ClusterId, ClusterService, Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Labels,
-    LandbridgeRecord, LocalPort, NamedPort, NamespacedName, Node, NumericIdentity, ObjectName, Origin, Ports,
-    RecordError, RecordName, Zone,
+    ClusterId, ClusterService, Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Labels,
+    LandbridgeRecord, NamedPort, NamespacedName, Node, NumericIdentity, ObjectName, Origin, RecordError,
+    RecordName,
 };
+
+pub(crate) use self::remote_service::RemoteService;
 
 /// The records of one cluster. They are decoded once the ID of the cluster is known.
 #[derive(Clone, Debug)]
@@ -46,17 +50,6 @@ pub(crate) struct IpOwner {
     pod: Option<Box<str>>,
     /// `None` without any. Pods with the same identity share them to save memory.
     named_ports: Option<Arc<Vec<NamedPort>>>,
-}
-
-/// The needed fields of a [`ClusterService`]. Backends with the same ports and zones share them, because a mesh may have half
-/// a million backends.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RemoteService {
-    pub(crate) backends: Box<[(IpAddr, Arc<Backend>)]>,
-    /// See [`ClusterService::not_ready`].
-    pub(crate) not_ready: u32,
-    /// One address of the service with its ports. `None` for a headless service.
-    frontend: Option<Box<(IpAddr, Ports)>>,
 }
 
 impl Records {
@@ -229,56 +222,6 @@ impl Records {
         let services = services.map(|(name, service)| service.record(name));
         values.extend(services.map(|service| (service.record_name(), service.encode(&origin))));
         values
-    }
-}
-
-impl From<ClusterService> for RemoteService {
-    fn from(service: ClusterService) -> Self {
-        let mut backends: Vec<(IpAddr, Arc<Backend>)> = Vec::with_capacity(service.backends.len());
-        for (address, Backend { ports, zone, .. }) in service.backends {
-            let for_zones = zone.map(|zone| zone.for_zones).filter(|zones| !zones.is_empty());
-            let zone = for_zones.map(|for_zones| Zone { for_zones, ..Zone::default() });
-            let backend = Backend { ports, zone, hostname: None };
-            // Backends of a few zones take turns.
-            let recent = backends.iter().rev().take(8).map(|(_, recent)| recent);
-            let shared = recent.into_iter().find(|recent| ***recent == backend);
-            let shared = shared.map_or_else(|| Arc::new(backend), Arc::clone);
-            backends.push((address, shared));
-        }
-        Self {
-            backends: backends.into(),
-            not_ready: service.not_ready,
-            frontend: service.frontends.into_iter().next().map(Box::new),
-        }
-    }
-}
-
-impl RemoteService {
-    /// Returns the name that a port of this service has in another cluster.
-    ///
-    /// That is its own name. If the other cluster has no port with this name, it is the name of the port with the same number
-    /// there.
-    pub(crate) fn port_name<'a>(&'a self, name: &'a str, there: &'a [LocalPort]) -> &'a str {
-        let Some((_, ports)) = self.frontend.as_deref() else { return name };
-        let Some(port) = ports.get(name).filter(|_| !there.iter().any(|other| other.name == name)) else {
-            return name;
-        };
-        let is_same = |other: &&LocalPort| {
-            (other.protocol, other.port) == (port.protocol, port.port) && !ports.contains_key(&other.name)
-        };
-        there.iter().find(is_same).map_or(name, |other| &other.name)
-    }
-
-    fn record(self, name: NamespacedName) -> ClusterService {
-        let backends = self.backends.into_iter();
-        ClusterService {
-            name,
-            frontends: self.frontend.into_iter().map(|frontend| *frontend).collect(),
-            backends: backends.map(|(address, backend)| (address, Arc::unwrap_or_clone(backend))).collect(),
-            labels: BTreeMap::new(),
-            selector: BTreeMap::new(),
-            not_ready: self.not_ready,
-        }
     }
 }
 

@@ -261,7 +261,7 @@ impl<'a> Services<'a> {
         let with_sizes = services.iter().map(|(name, service)| {
             let frontends = frontends::frontends_of(service).count();
             let remote = self.remote.values().filter(|_| service.global);
-            let remote = remote.filter_map(|records| Some(records.services().get(name)?.backends.len()));
+            let remote = remote.filter_map(|records| Some(records.services().get(name)?.backend_count()));
             let backends = service.all_backends().count() + remote.sum::<usize>();
             let entries = frontends * (1 + backends) + service.external.source_ranges.len();
             (entries, frontends, (name, service))
@@ -371,7 +371,7 @@ impl<'a> Services<'a> {
         for (cluster, records) in self.remote.iter().filter(|_| service.global) {
             let Some((id, remote)) = records.id().zip(records.services().get(name)) else { continue };
             clusters.insert(id.get(), member(cluster, [remote.not_ready.into(); 2]));
-            for (address, backend) in &remote.backends {
+            for (address, backend) in remote.backends() {
                 let Ok(node) = node_of(self.topology, cluster, records, *address) else {
                     reject(cluster, *address);
                     continue;
@@ -382,9 +382,7 @@ impl<'a> Services<'a> {
                     location: Location::OtherCluster,
                     is_draining: false,
                     is_unreachable: node.is_some_and(|node| !self.reachability.is_reachable(node)),
-                    nearness: place.nearness_from_elsewhere(
-                        backend.zone.as_ref().map(|zone| &zone.for_zones[..]).unwrap_or_default(),
-                    ),
+                    nearness: place.nearness_from_elsewhere(&backend.for_zones),
                     address: address.to_canonical(),
                     ports: self.usable_ports(
                         *address,
@@ -403,9 +401,9 @@ impl<'a> Services<'a> {
         let remote = self.remote.iter().filter(|_| service.global && !service.ports.is_empty());
         remote.filter_map(move |(cluster, records)| {
             let there = records.services().get(name)?;
-            let mut ports = there.backends.iter().flat_map(|(_, backend)| &backend.ports).peekable();
+            let mut ports = there.backends().flat_map(|(_, backend)| &backend.ports).peekable();
             let (example, number) = *ports.peek()?;
-            let is_used = |(name, port): (&String, &ServicePort)| {
+            let is_used = |(name, port): &(String, ServicePort)| {
                 let name = there.port_name(name, &service.ports);
                 let numbers = protocol_numbers(port.protocol);
                 let mut ours = service.ports.iter().filter(|own| is_same_name(&own.name, name));

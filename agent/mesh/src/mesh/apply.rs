@@ -282,7 +282,7 @@ impl Mesh {
                 .services()
                 .get(service)
                 .map(|service| {
-                    service.backends.iter().map(|(ip, _)| (Range::address(*ip), ip.to_string())).collect()
+                    service.backends().map(|(ip, _)| (Range::address(*ip), ip.to_string())).collect()
                 })
                 .unwrap_or_default(),
             _ => Vec::new(),

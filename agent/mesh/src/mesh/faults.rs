@@ -88,9 +88,9 @@ fn own_ports(service: &LocalService) -> Vec<Port> {
 
 /// Returns all ports of a service's backends in another cluster.
 fn ports(service: &RemoteService) -> Vec<Port> {
-    let backends = service.backends.iter();
+    let backends = service.backends();
     backends
-        .flat_map(|(ip, backend)| backend.ports.values().map(move |port| (*ip, port.protocol, port.port)))
+        .flat_map(|(ip, backend)| backend.ports.iter().map(move |(_, port)| (*ip, port.protocol, port.port)))
         .collect()
 }
 

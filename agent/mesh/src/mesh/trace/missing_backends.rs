@@ -31,7 +31,7 @@ impl Mesh {
         let own = &self.local.cluster;
         let text = format!("has no healthy backend: {}", local_backends(service, own));
         let with_backends = self.peers.iter().find(|(_, peer)| {
-            peer.records.services().get(name).is_some_and(|service| !service.backends.is_empty())
+            peer.records.services().get(name).is_some_and(|service| service.backend_count() > 0)
         });
         let advice = match with_backends {
             Some((other, _)) if !service.global => {
@@ -67,7 +67,7 @@ impl Mesh {
                 ),
                 format!("create Service {name} in cluster {cluster}, or {}", global_advice(name, cluster)),
             ),
-            Some(there) if there.backends.is_empty() => (
+            Some(there) if there.backend_count() == 0 => (
                 format!("has no backend of cluster {cluster}: none is ready there{elsewhere}"),
                 format!("check the pods that Service {name} selects in cluster {cluster}"),
             ),

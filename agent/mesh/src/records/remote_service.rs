@@ -1,0 +1,101 @@
+//! A service of another cluster, in little memory: a mesh may have half a million backends.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::{
+    Backend, ClusterService, LocalPort, NamespacedName, Ports, ServicePort, Zone,
+};
+
+/// The needed fields of a [`ClusterService`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RemoteService {
+    /// The addresses of the backends. Most services have one group, or one for each zone.
+    groups: Box<[(BackendSettings, Box<[IpAddr]>)]>,
+    /// See [`ClusterService::not_ready`].
+    pub(crate) not_ready: u32,
+    /// One address of the service with its ports. `None` for a headless service.
+    frontend: Option<Box<(IpAddr, PortList)>>,
+}
+
+/// The needed fields of a [`Backend`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct BackendSettings {
+    pub(crate) ports: PortList,
+    /// See [`Zone::for_zones`].
+    pub(crate) for_zones: Box<[String]>,
+}
+
+/// Ports with their names. As [`Ports`], a single one would need 300 bytes.
+type PortList = Box<[(String, ServicePort)]>;
+
+impl From<ClusterService> for RemoteService {
+    fn from(service: ClusterService) -> Self {
+        let mut groups: BTreeMap<BackendSettings, Vec<IpAddr>> = BTreeMap::new();
+        for (address, Backend { ports, zone, .. }) in service.backends {
+            let for_zones = zone.unwrap_or_default().for_zones.into();
+            groups.entry(BackendSettings { ports: list(ports), for_zones }).or_default().push(address);
+        }
+        let frontend = service.frontends.into_iter().next();
+        Self {
+            groups: groups
+                .into_iter()
+                .map(|(settings, addresses)| (settings, addresses[..].into()))
+                .collect(),
+            not_ready: service.not_ready,
+            frontend: frontend.map(|(address, ports)| Box::new((address, list(ports)))),
+        }
+    }
+}
+
+fn list(ports: Ports) -> PortList {
+    let mut list = Vec::with_capacity(ports.len());
+    list.extend(ports);
+    list.into()
+}
+
+impl RemoteService {
+    pub(crate) fn backends(&self) -> impl Iterator<Item = (&IpAddr, &BackendSettings)> {
+        let groups = self.groups.iter();
+        groups.flat_map(|(settings, addresses)| addresses.iter().map(move |address| (address, settings)))
+    }
+
+    pub(crate) fn backend_count(&self) -> usize {
+        self.groups.iter().map(|(_, addresses)| addresses.len()).sum()
+    }
+
+    /// Returns the name that a port of this service has in another cluster.
+    ///
+    /// That is its own name. If the other cluster has no port with this name, it is the name of the port with the same number
+    /// there.
+    pub(crate) fn port_name<'a>(&'a self, name: &'a str, there: &'a [LocalPort]) -> &'a str {
+        let Some((_, ports)) = self.frontend.as_deref() else { return name };
+        let find = |name: &str| ports.iter().find(|(own, _)| own == name).map(|(_, port)| *port);
+        let Some(port) = find(name).filter(|_| !there.iter().any(|other| other.name == name)) else {
+            return name;
+        };
+        let is_same = |other: &&LocalPort| {
+            (other.protocol, other.port) == (port.protocol, port.port) && find(&other.name).is_none()
+        };
+        there.iter().find(is_same).map_or(name, |other| &other.name)
+    }
+
+    pub(super) fn record(&self, name: NamespacedName) -> ClusterService {
+        let backend = |BackendSettings { ports, for_zones }: &BackendSettings| Backend {
+            ports: ports.iter().cloned().collect(),
+            hostname: None,
+            zone: (!for_zones.is_empty()).then(|| Zone { for_zones: for_zones.to_vec(), ..Zone::default() }),
+        };
+        let frontends = self.frontend.as_deref().into_iter();
+        ClusterService {
+            name,
+            frontends: frontends
+                .map(|(address, ports)| (*address, ports.iter().cloned().collect()))
+                .collect(),
+            backends: self.backends().map(|(address, settings)| (*address, backend(settings))).collect(),
+            labels: BTreeMap::new(),
+            selector: BTreeMap::new(),
+            not_ready: self.not_ready,
+        }
+    }
+}
