@@ -48,6 +48,7 @@ mod firewall;
 mod flow;
 mod health;
 mod health_check_ports;
+mod heap;
 mod icmp;
 mod kube_proxy_ports;
 mod local_ports;

@@ -47,6 +47,7 @@ use crate::faults::{FaultRequest, Faults};
 use crate::feeds::{NumberedEvent, PREFIXES};
 use crate::health::{Health, TargetAddresses, Targets};
 use crate::health_check_ports::HealthChecks;
+use crate::heap;
 use crate::netlink::{AddressChanges, Netlink};
 use crate::node_network::{NodeNetwork, Uplinks};
 use crate::routes::RouteTable;
@@ -139,6 +140,7 @@ impl Reconciler {
     /// # Errors
     /// If maps, routes or endpoints cannot be read.
     pub(crate) async fn start(node: Node, inputs: Inputs, outputs: Outputs) -> anyhow::Result<Self> {
+        heap::configure();
         let netlink = Arc::new(node.netlink);
         let mut datapath =
             DatapathWriter::new(node.datapath, Arc::clone(&netlink), node.network, node.uplinks).await?;
@@ -431,6 +433,9 @@ impl Reconciler {
             self.datapath.write_routes(&routes).await;
         }
         self.endpoints.answer_pending(&self.mesh, &self.datapath);
+        if is_complete && self.progress.is_running() {
+            heap::trim();
+        }
         let duration = begin.elapsed();
         self.outputs.pass_duration.observe(duration.as_secs_f64());
         // An immediate retry would fail again.

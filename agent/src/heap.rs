@@ -1,0 +1,35 @@
+//! Returns free heap memory to the kernel.
+//!
+//! A pass that computes all maps needs a second copy of them for a moment. glibc would keep this memory, once for each thread
+//! that ever made such a pass. With other C libraries, these functions do nothing.
+
+/// Makes glibc release large allocations, and the free end of each thread's heap, as soon as they are freed.
+pub(crate) fn configure() {
+    #[cfg(target_env = "gnu")]
+    for parameter in [glibc::M_MMAP_THRESHOLD, glibc::M_TRIM_THRESHOLD] {
+        // By default, the limits grow with the largest allocation, to up to 32 and 64 MiB.
+        glibc::mallopt(parameter, 1 << 20);
+    }
+}
+
+/// Releases the free pages between allocations.
+pub(crate) fn trim() {
+    #[cfg(target_env = "gnu")]
+    glibc::malloc_trim(0);
+}
+
+/// From `malloc.h`; see mallopt(3) and `malloc_trim`(3).
+#[cfg(target_env = "gnu")]
+#[expect(unsafe_code, reason = "std has no access to the settings of the allocator")]
+mod glibc {
+    use std::ffi::c_int;
+
+    pub(super) const M_TRIM_THRESHOLD: c_int = -1;
+    pub(super) const M_MMAP_THRESHOLD: c_int = -3;
+
+    // SAFETY: both take no pointers, and lock the heap themselves.
+    unsafe extern "C" {
+        pub(super) safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
+        pub(super) safe fn malloc_trim(keep_bytes: usize) -> c_int;
+    }
+}
