@@ -19,6 +19,7 @@ mod endpoints;
 pub mod key_files;
 pub mod mirror;
 pub mod node_owners;
+mod pace;
 mod purge;
 mod renewal;
 pub mod shared_keys;
@@ -48,6 +49,7 @@ use self::drains::DrainCopier;
 use self::endpoints::EndpointUpdater;
 use self::node_owners::NodeOwners;
 pub(crate) use self::node_owners::copied_nodes;
+use self::pace::Pace;
 use self::renewal::Renewal;
 use self::shared_keys::SharedKeys;
 use self::state::{PeerState, Phase};
@@ -111,6 +113,7 @@ async fn watch_peers(
         node_owners: Arc::default(),
         known_peers: BTreeSet::new(),
         may_write: watch::Sender::new(false),
+        peer_count: watch::Sender::new(0),
     };
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -154,6 +157,8 @@ struct PeerWatchers {
     known_peers: BTreeSet<ClusterName>,
     /// Whether the watchers write to the local store.
     may_write: watch::Sender<bool>,
+    /// For the [`Pace`] of the watchers.
+    peer_count: watch::Sender<usize>,
 }
 
 /// The task of a [`PeerWatcher`]. Dropping it aborts the task.
@@ -194,6 +199,7 @@ impl PeerWatchers {
             let _ = (&mut running.task).await;
             self.is_purge_due |= !peers.records.contains_key(&name);
         }
+        self.peer_count.send_replace(peers.records.len());
         self.update_node_owners(&peers.records);
         let objects = self.context.objects.borrow().clone();
         let nodes = nodes.records.values();
@@ -314,6 +320,7 @@ impl PeerWatchers {
         });
         let task = match client {
             Ok(client) => {
+                let pace = Pace(self.peer_count.subscribe());
                 let renewal = Renewal {
                     cluster: self.context.origin.keyspace.cluster.clone(),
                     peer: name.clone(),
@@ -322,6 +329,9 @@ impl PeerWatchers {
                     readers: self.context.records.readers.clone(),
                     keys: self.context.keys.clone(),
                     is_publisher: self.context.is_publisher.clone(),
+                    pace: pace.clone(),
+                    may_have_request: true,
+                    may_have_answer: true,
                     is_unshared: false,
                     confirmed_ca: String::new(),
                 };
@@ -340,6 +350,7 @@ impl PeerWatchers {
                     may_write: self.may_write.subscribe(),
                     state: state_sender,
                     claimed_nodes: claimed_sender,
+                    pace: pace.clone(),
                 };
                 let endpoints = EndpointUpdater {
                     peer: name.clone(),
@@ -347,6 +358,7 @@ impl PeerWatchers {
                     local_store: self.context.local_store.clone(),
                     peer_store: renewal.peer_store.clone(),
                     tls,
+                    pace,
                     keys: self.context.keys.clone(),
                     is_publisher: self.context.is_publisher.clone(),
                 };

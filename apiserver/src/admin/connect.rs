@@ -198,6 +198,15 @@ impl AdminContext {
     pub(super) async fn remove_expired(&self, now: SystemTime) -> Result<(), AdminError> {
         let now_seconds = deadline(now, 0);
         let is_expired = |deadline: Option<i64>| deadline.is_some_and(|deadline| deadline <= now_seconds);
+        // The watched records cost no request. Only the store decides, because they may be outdated.
+        let watched = self.records.peers.borrow().clone().zip(self.records.readers.borrow().clone());
+        let is_due = watched.is_none_or(|(peers, readers)| {
+            peers.records.values().any(|peer| is_expired(peer.unconfirmed_until))
+                || readers.records.values().any(|reader| is_expired(reader.unconfirmed_until))
+        });
+        if !is_due {
+            return Ok(());
+        }
         let _lock = self.connect_lock.lock().await;
         let peers = self.list_records::<Peer>(&Peer::prefix()).await?;
         for (name, _) in peers.iter().filter(|(_, peer)| is_expired(peer.unconfirmed_until)) {

@@ -1,20 +1,20 @@
 //! Follows the addresses of a peer's store, and its CA: its apiservers may move to other nodes, or become more, and the CA
 //! may be replaced.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord, Peer, StoreEndpoints};
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::REQUEST_TIMEOUT;
+use super::pace::Pace;
 use super::shared_keys::{SharedKeys, SharedKeysError};
 use crate::addresses::{comma_separated, url_host};
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Known addresses stay in use while this number of them is valid.
 const ENOUGH: usize = 3;
 /// More are not used.
@@ -29,6 +29,7 @@ pub(super) struct EndpointUpdater {
     pub peer_store: KvClient,
     /// For the store of the peer.
     pub tls: TlsFiles,
+    pub pace: Pace,
     pub keys: SharedKeys,
     /// Whether this replica holds the publisher lock.
     pub is_publisher: watch::Receiver<bool>,
@@ -37,15 +38,14 @@ pub(super) struct EndpointUpdater {
 impl EndpointUpdater {
     /// Runs until the future is dropped.
     pub(super) async fn run(self) {
-        let mut ticks = interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
+            let started = Instant::now();
             if *self.is_publisher.borrow()
                 && let Err(error) = self.update().await
             {
                 warn!(cluster = %self.peer, error = chain(&error), "cannot update the addresses and the CA of a peer's store");
             }
+            sleep_until(started + self.pace.check_interval()).await;
         }
     }
 

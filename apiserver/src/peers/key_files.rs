@@ -261,9 +261,11 @@ impl KeyFiles {
         for entry in std::fs::read_dir(&self.dir).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             let name = entry.file_name().to_str().and_then(|name| ClusterName::new(name).ok());
+            if name.is_none_or(|name| is_peer(&name)) {
+                continue;
+            }
             let changed = entry.metadata().and_then(|dir| dir.modified()).map_err(failed)?;
-            let is_old = now.duration_since(changed).is_ok_and(|age| age > ABANDONED_AFTER);
-            if is_old && name.is_some_and(|name| !is_peer(&name)) {
+            if now.duration_since(changed).is_ok_and(|age| age > ABANDONED_AFTER) {
                 remove_dir(&entry.path())?;
             }
         }

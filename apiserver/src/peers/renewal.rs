@@ -11,7 +11,7 @@
 //! - Only a confirmed reader gets a certificate, with the rights that it has already.
 //! - Each record is deleted by the cluster that wrote it, after the other one no longer needs it.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KeyValue, KvClient};
@@ -19,16 +19,15 @@ use landbridge_kvstore_schema::{
     ClusterName, Grantee, LandbridgeKey, certificate_request_key, signed_certificate_key, used_ca_key,
 };
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::key_files::KeyFilesError;
+use super::pace::{CHECK_INTERVAL, Pace};
 use super::shared_keys::{SharedKeys, SharedKeysError};
 use crate::pki::{Certificate, RequestError};
 use crate::store::RecordView;
 use crate::users::User;
-
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Renews the certificates between this cluster and one peer.
 pub(super) struct Renewal {
@@ -40,6 +39,11 @@ pub(super) struct Renewal {
     pub keys: SharedKeys,
     /// Whether this replica holds the publisher lock.
     pub is_publisher: watch::Receiver<bool>,
+    pub pace: Pace,
+    /// `false` if the local store is known to have no request for the peer, so that it need not be read.
+    pub may_have_request: bool,
+    /// The same for a certificate that the peer has requested.
+    pub may_have_answer: bool,
     /// Whether other replicas lack the renewed certificate.
     pub is_unshared: bool,
     /// The CA of the peer that this cluster has confirmed to use. Empty at first.
@@ -49,12 +53,17 @@ pub(super) struct Renewal {
 impl Renewal {
     /// Runs until the future is dropped.
     pub(super) async fn run(mut self) {
-        let mut ticks = interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut next = Instant::now();
         let mut is_failing = false;
         loop {
-            ticks.tick().await;
-            if !*self.is_publisher.borrow() {
+            sleep_until(next).await;
+            let started = Instant::now();
+            next = started + CHECK_INTERVAL;
+            // Another replica may have written some meanwhile.
+            if self.is_publisher.has_changed().unwrap_or(true) {
+                (self.may_have_request, self.may_have_answer) = (true, true);
+            }
+            if !*self.is_publisher.borrow_and_update() {
                 continue;
             }
             let now = SystemTime::now();
@@ -66,6 +75,9 @@ impl Renewal {
                 warn!(cluster = %self.peer, error, "cannot renew a certificate between clusters, retrying");
             }
             is_failing = result.is_err();
+            if !self.may_have_request {
+                next = started + self.pace.check_interval();
+            }
         }
     }
 
@@ -73,7 +85,7 @@ impl Renewal {
     async fn renew(&mut self, now: SystemTime) -> Result<(), RenewalError> {
         let Some(current) = self.keys.files.certificate(&self.peer) else { return Ok(()) };
         let key = certificate_request_key(&self.peer);
-        let requested = text(self.local_store.get(&key.to_string()).await?);
+        let requested = self.read_own(&key, self.may_have_request).await?;
         if self.is_unshared {
             self.keys.share(&self.peer).await?;
             self.is_unshared = false;
@@ -81,8 +93,11 @@ impl Renewal {
         let used_ca = self.keys.files.used_ca(&self.peer, now);
         if let Some(ca) = used_ca.filter(|_| !current.is_due_for_renewal(now)) {
             self.confirm_ca(ca.serial_number()).await?;
-            return self.delete(&key, requested.as_ref()).await;
+            self.delete(&key, requested.as_ref()).await?;
+            self.may_have_request = false;
+            return Ok(());
         }
+        self.may_have_request = true;
         if !requested.is_some_and(|request| current.answers(&request).unwrap_or(false)) {
             let request = self.keys.files.renewal_request(&self.peer)?;
             self.local_store.put(&key.to_string(), request, None).await?;
@@ -112,13 +127,18 @@ impl Renewal {
     }
 
     /// Signs the certificate that the peer requests for the store of this cluster.
-    async fn sign(&self, now: SystemTime) -> Result<(), RenewalError> {
+    async fn sign(&mut self, now: SystemTime) -> Result<(), RenewalError> {
         let Some(request) = self.read_peer(&certificate_request_key(&self.cluster)).await else {
             return Ok(());
         };
         let key = signed_certificate_key(&self.peer);
-        let signed = text(self.local_store.get(&key.to_string()).await?);
-        let Some(request) = request else { return self.delete(&key, signed.as_ref()).await };
+        let signed = self.read_own(&key, self.may_have_answer).await?;
+        let Some(request) = request else {
+            self.delete(&key, signed.as_ref()).await?;
+            self.may_have_answer = false;
+            return Ok(());
+        };
+        self.may_have_answer = true;
         if !self.is_confirmed_reader() {
             return Ok(());
         }
@@ -139,6 +159,10 @@ impl Renewal {
         let readers = self.readers.borrow();
         let reader = readers.as_ref().and_then(|readers| readers.records.get(&self.peer));
         reader.is_some_and(|reader| reader.unconfirmed_until.is_none())
+    }
+
+    async fn read_own(&self, key: &LandbridgeKey, may_exist: bool) -> Result<Option<String>, ClientError> {
+        Ok(if may_exist { text(self.local_store.get(&key.to_string()).await?) } else { None })
     }
 
     /// Reads a text of the peer. `None` if its store does not respond, which the watcher reports.

@@ -5,7 +5,7 @@
 //!  name and ID     all records          list, then changes    admission           config, records, canaries
 //!  as agreed       published
 //!
-//! in parallel, every second: probe the store's revision and round trip
+//! in parallel, at the Pace: probe the store's revision and round trip
 //! ```
 //!
 //! - While the peer's store does not respond, the copy stays as it is. When it responds again, nothing is
@@ -27,17 +27,15 @@ use landbridge_kvstore_schema::{
     ClusterConfig, ClusterName, Keyspace, cluster_config_key, rfc3339, synced_prefix,
 };
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{info, warn};
 
 use self::records::{ListState, PeerRecords, TooManyRecords};
 use super::admission::{AdmissionRules, KINDS};
 use super::mirror::Mirror;
+use super::pace::{PROBE_INTERVAL, Pace};
 use super::state::{Outage, PeerState, Phase};
 
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the peer's config is checked again.
-const CONFIG_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two lists of a peer that has more records than the limit.
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
@@ -59,6 +57,7 @@ pub(super) struct PeerWatcher {
     pub state: watch::Sender<PeerState>,
     /// Node addresses that the peer publishes. `None` until they are known.
     pub claimed_nodes: watch::Sender<Option<BTreeSet<IpAddr>>>,
+    pub pace: Pace,
 }
 
 impl PeerWatcher {
@@ -68,10 +67,8 @@ impl PeerWatcher {
     }
 
     async fn probe(&self) {
-        let mut ticks = interval(PROBE_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
+            let started = Instant::now();
             let result = self.peer_store.probe().await;
             let now = Instant::now();
             self.state.send_modify(|state| match &result {
@@ -92,6 +89,8 @@ impl PeerWatcher {
                     state.outage = Some(Outage { since, message });
                 }
             });
+            let interval = if result.is_ok() { self.pace.probe_interval() } else { PROBE_INTERVAL };
+            sleep_until((started + interval).into()).await;
         }
     }
 
@@ -196,6 +195,7 @@ impl PeerWatcher {
         let (mut config_read, started) = (Instant::now(), Instant::now());
         self.set_phase(Phase::Syncing { waiting_for: "the list of its records".to_owned() });
         loop {
+            let next_config_read = config_read + self.pace.check_interval();
             tokio::select! {
                 event = feed.next() => {
                     let Some(event) = event else { return };
@@ -214,16 +214,16 @@ impl PeerWatcher {
                     if changed.is_err() { return }
                     records.needs_full_sync |= *may_write.borrow_and_update();
                 }
-                _ = ticks.tick() => {
+                () = sleep_until(next_config_read.into()) => {
+                    config_read = Instant::now();
+                    match self.read_config().await {
+                        Err(ConfigError::Unavailable(_)) => {} // the probe reports the reason
+                        read => if read.as_ref() != Ok(config) { return },
+                    }
+                }
+                _ = ticks.tick(), if records.has_work_for_later() => {
                     if let Some(counts) = records.changed_counts() {
                         self.state.send_modify(|state| state.counts = counts);
-                    }
-                    if config_read.elapsed() >= CONFIG_INTERVAL {
-                        config_read = Instant::now();
-                        match self.read_config().await {
-                            Err(ConfigError::Unavailable(_)) => {} // the probe reports the reason
-                            read => if read.as_ref() != Ok(config) { return },
-                        }
                     }
                     if records.mirror.needs_relist() && started.elapsed() >= RELIST_INTERVAL { return }
                     // Retry failed writes only here: an immediate retry would fail again.

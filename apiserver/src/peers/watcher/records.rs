@@ -91,6 +91,11 @@ impl PeerRecords {
         }
     }
 
+    /// Whether counts have to be reported, a request has to be retried, or a new list is needed.
+    pub(super) fn has_work_for_later(&self) -> bool {
+        self.reported_changes != self.mirror.changes() || !self.can_write || self.mirror.needs_relist()
+    }
+
     /// Returns the counts if they changed since the last call.
     pub(super) fn changed_counts(&mut self) -> Option<Counts> {
         let changes = self.mirror.changes();
