@@ -110,6 +110,7 @@ async fn watch_peers(
         running: BTreeMap::new(),
         states,
         is_purge_due: true,
+        clusters: Arc::default(),
         node_owners: Arc::default(),
         known_peers: BTreeSet::new(),
         may_write: watch::Sender::new(false),
@@ -152,6 +153,7 @@ struct PeerWatchers {
     running: BTreeMap<ClusterName, RunningWatcher>,
     states: watch::Sender<BTreeMap<ClusterName, watch::Receiver<PeerState>>>,
     is_purge_due: bool,
+    clusters: Arc<AddressesByCluster>,
     node_owners: Arc<NodeOwners>,
     /// The peers for which `node_owners` was computed.
     known_peers: BTreeSet<ClusterName>,
@@ -207,9 +209,13 @@ impl PeerWatchers {
         let clusters = peers.records.iter();
         let clusters = clusters.map(|(name, peer)| (name.clone(), Arc::new(Addresses::of_peer(peer))));
         let local_name = self.context.origin.keyspace.cluster.clone();
-        let clusters = clusters.chain([(local_name, Arc::new(local))]).collect();
+        let clusters: AddressesByCluster = clusters.chain([(local_name, Arc::new(local))]).collect();
+        // With the same pointer, the comparison of rules is cheap.
+        if clusters != *self.clusters {
+            self.clusters = Arc::new(clusters);
+        }
         for (name, peer) in &peers.records {
-            let rules = match self.admission_rules(&clusters, name, peer) {
+            let rules = match self.admission_rules(name, peer) {
                 Ok(rules) => rules,
                 Err(error) => {
                     warn!(cluster = %name, error = chain(&error), "peer ignored, its ID is invalid");
@@ -291,18 +297,12 @@ impl PeerWatchers {
         ClusterId::new(peer.id.into(), self.context.origin.cluster_id.max_clusters())
     }
 
-    /// Returns the admission rules for a peer. They depend on the addresses of all `clusters`.
-    fn admission_rules(
-        &self,
-        clusters: &AddressesByCluster,
-        name: &ClusterName,
-        peer: &Peer,
-    ) -> Result<AdmissionRules, InvalidClusterId> {
-        let others = clusters.iter().filter(|(other, _)| *other != name);
+    /// Returns the admission rules for a peer.
+    fn admission_rules(&self, name: &ClusterName, peer: &Peer) -> Result<AdmissionRules, InvalidClusterId> {
         Ok(AdmissionRules {
             origin: Origin { keyspace: Keyspace::state(name.clone()), cluster_id: self.cluster_id(peer)? },
             pod_cidrs: peer.pod_cidrs.clone(),
-            other_clusters: others.map(|(other, used)| (other.clone(), Arc::clone(used))).collect(),
+            clusters: Arc::clone(&self.clusters),
             node_owners: Arc::clone(&self.node_owners),
         })
     }

@@ -79,8 +79,8 @@ pub struct AdmissionRules {
     pub origin: Origin,
     /// Pod CIDRs that were agreed on when the peer was connected.
     pub pod_cidrs: Vec<IpPrefix>,
-    /// Addresses of all other clusters, including this one. Without the nodes of peers.
-    pub other_clusters: AddressesByCluster,
+    /// Addresses of all clusters, without the nodes of peers. The rules of all peers share them.
+    pub clusters: Arc<AddressesByCluster>,
     /// Node addresses of all peers.
     pub node_owners: Arc<NodeOwners>,
 }
@@ -216,8 +216,10 @@ impl AdmissionRules {
 
     /// Checks that no other cluster uses an address of `range`.
     fn check_unused(&self, field: &'static str, range: &IpPrefix) -> Result<(), Refusal> {
-        let mut others = self.other_clusters.iter();
-        let overlap = others.find_map(|(cluster, addresses)| Some((cluster, addresses.find_overlap(range)?)));
+        let clusters = self.clusters.iter();
+        let mut overlaps =
+            clusters.filter_map(|(cluster, addresses)| Some((cluster, addresses.find_overlap(range)?)));
+        let overlap = overlaps.find(|(cluster, _)| **cluster != self.origin.keyspace.cluster);
         overlap.map_or(Ok(()), |(cluster, used)| {
             Err(Refusal::AddressInUse { field, range: *range, used, cluster: cluster.clone() })
         })

@@ -14,13 +14,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use landbridge_kvstore_client::Write;
-use landbridge_kvstore_schema::{KeyError, Keyspace, Kind, RecordName};
+use landbridge_kvstore_schema::{IpPrefix, KeyError, Keyspace, Kind, RecordName};
 
 use super::admission::{AdmissionRules, Admitted, KINDS, Refusal, admit, limit, limit_bytes};
+use crate::addresses::Addresses;
 
 /// Maximum number of refused records in [`Counts::refusals`], and one more line per exceeded limit.
 pub const MAX_LISTED_REFUSALS: usize = 20;
@@ -124,14 +124,24 @@ impl Mirror {
         }
         self.changes += 1;
         let before = std::mem::replace(&mut self.rules, rules);
-        let (old, new) = (Arc::clone(&before.node_owners), Arc::clone(&self.rules.node_owners));
-        // The nodes of other peers change often.
-        let are_only_nodes_new = AdmissionRules { node_owners: Arc::clone(&new), ..before } == self.rules;
-        let has_new_owner = |address: &IpAddr| old.get(*address) != new.get(*address);
+        let AdmissionRules { origin, pod_cidrs, clusters, node_owners } = self.rules.clone();
+        // Nodes and peers come and go. That rarely affects the pods of this peer.
+        let changed = if before.clusters == clusters {
+            Addresses::default()
+        } else {
+            Addresses::changed(&before.clusters, &clusters)
+        };
+        let affects_all = before.origin != origin
+            || before.pod_cidrs != pod_cidrs
+            || pod_cidrs.iter().any(|cidr| changed.find_overlap(cidr).is_some());
+        let has_new_owner = |address: &IpAddr| {
+            before.node_owners.get(*address) != node_owners.get(*address)
+                || changed.find_overlap(&IpPrefix::host(*address)).is_some()
+        };
         self.recheck(|_, record| match &record.result {
-            _ if !are_only_nodes_new => true,
+            _ if affects_all => true,
             Ok(admitted) => admitted.node_addresses.iter().chain(&admitted.host).any(has_new_owner),
-            Err(refusal) => matches!(refusal, Refusal::NodeInUse { .. }),
+            Err(refusal) => matches!(refusal, Refusal::NodeInUse { .. } | Refusal::AddressInUse { .. }),
         })
     }
 

@@ -30,13 +30,24 @@ pub(crate) fn lyon() -> AdmissionRules {
     AdmissionRules {
         origin: origin("lyon", 2),
         pod_cidrs: ranges(&["10.2.0.0/16", "10.22.0.0/16"]),
-        other_clusters: [
-            (cluster("paris"), addresses(&["10.1.0.0/16"], &["10.96.0.0/16"], &["172.30.1.1"]).into()),
-            (cluster("nice"), addresses(&["10.3.0.0/16"], &[], &[]).into()),
-        ]
-        .into(),
+        clusters: Arc::new(
+            [
+                (cluster("lyon"), addresses(&["10.2.0.0/16", "10.22.0.0/16"], &[], &[]).into()),
+                (cluster("paris"), addresses(&["10.1.0.0/16"], &["10.96.0.0/16"], &["172.30.1.1"]).into()),
+                (cluster("nice"), addresses(&["10.3.0.0/16"], &[], &[]).into()),
+            ]
+            .into(),
+        ),
         node_owners: owners("nice", "172.30.3.1"),
     }
+}
+
+/// The rules for lyon after paris got another node.
+pub(crate) fn with_node_of_paris(node: &str) -> AdmissionRules {
+    let mut rules = lyon();
+    let paris = Arc::make_mut(&mut rules.clusters).get_mut(&cluster("paris")).unwrap();
+    Arc::make_mut(paris).nodes.insert(node.parse().unwrap());
+    rules
 }
 
 /// A peer with one node.
@@ -223,9 +234,7 @@ fn node_addresses_that_are_in_use_or_invalid_are_refused() {
 
 #[test]
 fn a_pod_address_that_another_cluster_uses_later_is_refused() {
-    let mut rules = lyon();
-    let paris = rules.other_clusters.get_mut(&cluster("paris")).unwrap();
-    Arc::make_mut(paris).nodes.insert("10.2.1.7".parse().unwrap());
+    let rules = with_node_of_paris("10.2.1.7");
     let pair = pod("10.2.1.7", None, LYON_IDENTITY);
     let result = admit(&rules, |_| false, &pair.record_name(), &pair.encode());
     assert_eq!(reason(result), "address_taken");
@@ -277,7 +286,7 @@ proptest! {
             let covered = pair.ip.covered();
             prop_assert!(rules.pod_cidrs.iter().any(|range| contains(range, &covered)));
             prop_assert!(rules.origin.cluster_id.owns(pair.identity) && !pair.identity.is_reserved());
-            for other in rules.other_clusters.values() {
+            for other in ["paris", "nice"].map(|name| &rules.clusters[&cluster(name)]) {
                 prop_assert_eq!(other.find_overlap(&covered), None);
                 if let Some(host) = pair.host_ip {
                     prop_assert_eq!(other.find_overlap(&IpPrefix::host(host)), None);

@@ -1,6 +1,6 @@
 use proptest::prelude::*;
 
-use super::super::admission::tests::{lyon, node, owners, pod, service};
+use super::super::admission::tests::{lyon, node, owners, pod, service, with_node_of_paris};
 use super::*;
 
 /// An identity of lyon.
@@ -113,6 +113,26 @@ fn new_rules_apply_to_existing_records() {
         [put("cilium/cache/nodes/v1/lyon/n1", &node), put("cilium/cache/ip/v1/lyon/10.2.1.7", &value)]
     );
     assert_eq!(mirror.set_rules(lyon()), []);
+}
+
+#[test]
+fn a_new_node_of_this_cluster_affects_only_records_with_its_address() {
+    let mut mirror = mirror();
+    let (node_key, node) = node_record("n1", "172.30.2.2");
+    let (pod_key, pod) = pod_record("10.2.1.7", LYON_IDENTITY);
+    mirror.upsert(&node_key, node.clone());
+    mirror.upsert(&pod_key, pod.clone());
+    let checks = mirror.node_changes();
+    assert_eq!(mirror.set_rules(with_node_of_paris("172.30.1.9")), []);
+    assert_eq!(mirror.node_changes(), checks, "the node was checked again");
+
+    let (node_copy, pod_copy) = ("cilium/cache/nodes/v1/lyon/n1", "cilium/cache/ip/v1/lyon/10.2.1.7");
+    assert_eq!(mirror.set_rules(with_node_of_paris("172.30.2.2")), [delete(node_copy)]);
+    // The host of the pod.
+    assert_eq!(mirror.set_rules(with_node_of_paris("172.30.2.1")), [put(node_copy, &node), delete(pod_copy)]);
+    assert_eq!(mirror.set_rules(lyon()), [put(pod_copy, &pod)]);
+    assert_eq!(mirror.set_rules(with_node_of_paris("10.2.1.7")), [delete(node_copy), delete(pod_copy)]);
+    assert_eq!(mirror.set_rules(lyon()), [put(node_copy, &node), put(pod_copy, &pod)]);
 }
 
 #[test]
