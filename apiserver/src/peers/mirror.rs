@@ -37,6 +37,8 @@ pub struct Mirror {
     /// Keyspace of the copy in the local store.
     copy: Keyspace,
     records: BTreeMap<Kind, BTreeMap<RecordName, Record>>,
+    /// The records that are refused, completely or in part.
+    refused: BTreeSet<(Kind, RecordName)>,
     /// Total size of the values in `records`.
     bytes: BTreeMap<Kind, usize>,
     /// Addresses of the admitted nodes, with the number of nodes that have each.
@@ -71,6 +73,7 @@ impl Mirror {
             rules,
             copy,
             records: BTreeMap::new(),
+            refused: BTreeSet::new(),
             bytes: BTreeMap::new(),
             nodes: BTreeMap::new(),
             node_changes: 0,
@@ -110,6 +113,7 @@ impl Mirror {
         let removed = self.records.get_mut(&name.kind()).and_then(|records| records.remove(name));
         let Some(Record { value, result }) = removed else { return Vec::new() };
         *self.bytes.entry(name.kind()).or_default() -= value.len();
+        self.refused.remove(&(name.kind(), name.clone()));
         self.node_changes += u64::from(name.kind() == Kind::Nodes);
         let Ok(admitted) = result else { return Vec::new() };
         let delete = Write::Delete { key: self.copy.key(name) };
@@ -184,14 +188,17 @@ impl Mirror {
 
     /// Counts admitted and refused records.
     pub fn counts(&self) -> Counts {
-        let mut counts = Counts::default();
-        for (name, record) in self.records.values().flatten() {
-            let refusal = match &record.result {
+        let admitted = self.records.iter().map(|(kind, records)| (*kind, records.len()));
+        let mut counts = Counts { admitted: admitted.collect(), ..Counts::default() };
+        for (kind, name) in &self.refused {
+            let refusal = match &self.records[kind][name].result {
                 Ok(admitted) => {
-                    *counts.admitted.entry(name.kind()).or_default() += 1;
                     admitted.reduced.as_ref().map(|(_, refusal)| (refusal, "; the other ones are used"))
                 }
-                Err(refusal) => Some((refusal, "")),
+                Err(refusal) => {
+                    *counts.admitted.entry(*kind).or_default() -= 1;
+                    Some((refusal, ""))
+                }
             };
             let Some((refusal, remark)) = refusal else { continue };
             *counts.refused.entry(refusal.reason()).or_default() += 1;
@@ -200,6 +207,7 @@ impl Mirror {
                 counts.refusals.push(format!("{key}: {refusal}{remark}"));
             }
         }
+        counts.admitted.retain(|_, records| *records > 0);
         if !self.invalid_keys.is_empty() {
             *counts.refused.entry(Refusal::InvalidKey.reason()).or_default() +=
                 self.invalid_keys.len() as u64;
@@ -230,6 +238,11 @@ impl Mirror {
     fn check(&mut self, name: RecordName, value: Bytes) -> Vec<Write> {
         let result = admit(&self.rules, |address| self.nodes.contains_key(&address), &name, &value);
         let key = self.copy.key(&name);
+        if result.as_ref().is_ok_and(|admitted| admitted.reduced.is_none()) {
+            self.refused.remove(&(name.kind(), name.clone()));
+        } else {
+            self.refused.insert((name.kind(), name.clone()));
+        }
         let record = Record { value, result };
         let copy = record.copy().cloned();
         let nodes = |record: &Record| {

@@ -266,6 +266,7 @@ proptest! {
             mirror.diff(copy.iter().map(|(key, value)| (key.as_str(), value.as_slice())))
         };
         prop_assert_eq!(full_sync(&mirror, &copy), []);
+        prop_assert_eq!(mirror.counts().admitted.values().sum::<usize>(), copy.len());
         // Start with an outdated record.
         let outdated = "cilium/cache/ip/v1/lyon/10.2.9.9".to_owned();
         let mut other_copy = BTreeMap::from([(outdated, garbage)]);
