@@ -22,8 +22,6 @@ use crate::objects::LatestObjects;
 pub struct Timing {
     /// TTL of the lock's lease, in whole seconds.
     pub lock_ttl: Duration,
-    /// Time to wait after a change, in case more changes follow.
-    pub debounce: Duration,
     /// How often all records are compared with the store.
     pub resync_interval: Duration,
     /// Readers treat the cluster as lost after 120 s without a heartbeat.
@@ -40,7 +38,6 @@ impl Default for Timing {
     fn default() -> Self {
         Self {
             lock_ttl: Duration::from_secs(3),
-            debounce: Duration::from_millis(20),
             resync_interval: Duration::from_mins(1),
             heartbeat_interval: Duration::from_secs(30),
             retry_interval: Duration::from_millis(500),

@@ -101,10 +101,8 @@ impl<'a> Session<'a> {
             pass_seconds.observe(started.elapsed().as_secs_f64());
             loop {
                 tokio::select! {
-                    Ok(()) = self.objects.changed() => {
-                        sleep(self.timing.debounce).await;
-                        break;
-                    }
+                    // The source has already waited for further changes.
+                    Ok(()) = self.objects.changed() => break,
                     _ = resyncs.tick() => {
                         drop(self.read_store().await?);
                         break;
