@@ -39,15 +39,20 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         }
         build("landbridge-kvstore", &workspace::root())?;
     }
-    if args.name == "kubernetes" || args.name == "flows" {
+    // An earlier build overwrites our program, so it comes first.
+    if args.name == "mesh" && has_case(&args.rest, "apiserver-change") && !args.rest.iter().any(needs_no_peer)
+    {
+        earlier_build("landbridge-apiserver")?;
+    }
+    if args.name == "kubernetes" || args.name == "flows" || args.name == "mesh" {
         for package in ["landbridge-agent", "landbridge-apiserver", "clusterctl"] {
             build(package, &workspace::root())?;
         }
     }
-    if args.name == "kubernetes" {
+    if args.name == "kubernetes" || args.name == "mesh" {
         build("landbridge-kvstore", &workspace::root())?;
     }
-    let needs_programs = args.name != "datapath" || has_policies(&args.rest);
+    let needs_programs = args.name != "datapath" || has_case(&args.rest, "policies");
     let programs =
         [("source", "landbridge-apiserver"), ("mesh", "landbridge-agent"), ("datapath", "landbridge-agent")];
     for (name, program) in programs {
@@ -63,11 +68,11 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     process::become_command(command)
 }
 
-/// Whether the benchmark of the datapath has the case that runs agents.
-fn has_policies(options: &[OsString]) -> bool {
+/// Whether the options select a case. Without `--case`, they select all.
+fn has_case(options: &[OsString], case: &str) -> bool {
     let is_case = |option: &OsString| option.to_string_lossy().starts_with("--case");
-    let is_policies = |option: &OsString| option.to_string_lossy().ends_with("policies");
-    !options.iter().any(is_case) || options.iter().any(is_policies)
+    let is_wanted = |option: &OsString| option.to_string_lossy().ends_with(case);
+    !options.iter().any(is_case) || options.iter().any(is_wanted)
 }
 
 /// Builds a package in release mode.

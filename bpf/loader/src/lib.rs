@@ -53,6 +53,8 @@ mod map_usage;
 mod mmap_array;
 mod nodes;
 mod object;
+#[cfg(feature = "trial")]
+mod pinned_ipcache;
 mod range_allocator;
 mod services;
 mod sockets;
@@ -76,6 +78,8 @@ pub use map_usage::{InUse, MapUsage};
 pub use nodes::Nodes;
 #[cfg(feature = "trial")]
 pub use object::Build;
+#[cfg(feature = "trial")]
+pub use pinned_ipcache::PinnedIpcache;
 pub use services::Services;
 pub use sockets::{ConnectedSockets, namespace_cookie};
 #[cfg(feature = "trial")]

@@ -1,26 +1,36 @@
-//! Compares how the agent of a node follows a large mesh with the last build that computed all maps anew for each
-//! change.
+//! Measures agent and apiserver in a large mesh, beside the last build that computed everything anew for each change.
 //!
 //! ```text
-//! records of all clusters ─► etcd ─► landbridge-agent ─► BPF maps        CPU time and memory of the agent
+//! agent       records of all clusters ─► etcd ─► landbridge-agent ─► BPF maps          CPU time, memory, probes
+//! apiserver   a store for each peer ─► landbridge-apiserver ◄─ its own pods            CPU time
+//! latency     Kubernetes API ─► apiserver ─► apiserver with all peers ─► agent ─► BPF maps
 //! ```
 
 pub(crate) mod agent;
+mod apiserver;
+mod latency;
+mod peers;
 pub(crate) mod records;
 
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Result;
-use landbridge_lab::PodWiring;
+use anyhow::{Context, Result};
+use clap::ValueEnum;
+use landbridge_kvstore_schema::Layout;
+use landbridge_lab::{PodWiring, Programs};
 
 use crate::earlier_build::Options;
-use crate::report::{Goal, Report};
+use crate::report::{Goal, Report, Row};
+use crate::source::objects::Size as OwnSize;
 use agent::{Agent, Store};
 use records::Size;
 
 const FULL: Size = Size { clusters: 250, nodes: 4, endpoints: 1_000 };
 const QUICK: Size = Size { clusters: 10, nodes: 4, endpoints: 100 };
+/// The cluster whose objects a real apiserver publishes.
+const OWN_FULL: OwnSize = OwnSize { nodes: 4, namespaces: 20, services: 100, pods: 1_000 };
+const OWN_QUICK: OwnSize = OwnSize { nodes: 4, namespaces: 4, services: 12, pods: 120 };
 /// For the number of probes.
 const MANY_NODES: Size = Size { clusters: 4, nodes: 250, endpoints: 0 };
 /// Changes in one measurement, and the pause after each. One change is too short for the resolution of the CPU time, 10 ms.
@@ -28,86 +38,156 @@ const CHANGES: (usize, Duration) = (5_000, Duration::from_millis(2));
 /// The earlier build needs seconds for each.
 const CHANGES_OF_PEER: (usize, Duration) = (5, Duration::from_secs(4));
 
-/// CPU time and memory of the agent in a large mesh, compared with an earlier build
+/// CPU time, memory and latency of agent and apiserver in a large mesh, compared with an earlier build
+///
+/// --peer and --ours name agents. The other programs of a build are in the same folder.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     options: Options,
+    /// Part to measure; can be repeated [default: all]
+    #[arg(long = "case", value_enum, value_name = "CASE")]
+    cases: Vec<Case>,
+    /// Number of other clusters [default: 250; 10 with --quick]
+    #[arg(long, value_name = "N", conflicts_with = "write", value_parser = clap::value_parser!(u8).range(1..=250))]
+    clusters: Option<u8>,
 }
 
-/// The results for one program.
-struct Figures {
-    /// From the start until the maps are complete.
-    start_cpu_seconds: f64,
-    change_cpu_ms: f64,
-    endpoint_memory_bytes: f64,
-    probes_per_second: f64,
+#[derive(Clone, Copy, ValueEnum)]
+enum Case {
+    /// Memory of an agent for each endpoint
+    AgentMemory,
+    /// CPU time of an agent for one changed endpoint
+    AgentChange,
+    /// Probes of a node among 1,000
+    Probes,
+    /// CPU time of an apiserver without changes
+    ApiserverIdle,
+    /// CPU time of an apiserver for one changed endpoint
+    ApiserverChange,
+    /// Time from a change in one cluster to the BPF map in another
+    Latency,
 }
 
 impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
-        let ours = self.options.ours("landbridge-agent")?;
-        let size = if self.options.quick { QUICK } else { FULL };
-        let ours = figures(&ours, size, CHANGES)?;
-        let peer = self.options.peer.as_ref().map(|peer| figures(peer, size, CHANGES_OF_PEER)).transpose()?;
+        let cases = if self.cases.is_empty() { Case::value_variants() } else { &self.cases };
+        let mut all = self.report("mesh", &self.cases, Vec::new());
+        for case in cases {
+            // Each has its own table in the document.
+            let (table, rows) = match case {
+                Case::AgentMemory => ("mesh agent-memory", self.agent_memory()?),
+                Case::AgentChange => ("mesh agent-change", self.agent_change()?),
+                Case::Probes => ("mesh probes", self.probes()?),
+                Case::ApiserverIdle => ("mesh apiserver-idle", self.apiserver_idle()?),
+                Case::ApiserverChange => ("mesh apiserver-change", self.apiserver_change()?),
+                Case::Latency => ("mesh latency", self.latency()?),
+            };
+            all.rows.extend(self.options.finish(self.report(table, &[*case], rows))?.rows);
+        }
+        Ok(all)
+    }
 
-        let row = |metric, unit, figure: fn(&Figures) -> f64, goal| {
-            self.options.row(metric, unit, (figure(&ours), peer.as_ref().map(figure)), goal)
-        };
-        self.options.finish(Report {
-            bench: "mesh",
-            peer: if peer.is_some() { "commit d205b9f".to_owned() } else { "none".to_owned() },
-            command: format!("cargo xtask bench mesh{}", if self.options.quick { " --quick" } else { "" }),
-            rows: vec![
-                row(
-                    "change of one endpoint: CPU of an agent",
-                    "ms",
-                    |of| of.change_cpu_ms,
-                    Goal::RatioAtMost(0.01),
-                ),
-                row(
-                    "memory of an agent per endpoint",
-                    "B",
-                    |of| of.endpoint_memory_bytes,
-                    Goal::AtMost(400.0),
-                ),
-                row(
-                    "memory of an agent per endpoint",
-                    "B",
-                    |of| of.endpoint_memory_bytes,
-                    Goal::RatioAtMost(0.333),
-                ),
-                row("probes of a node among 1,000", "1/s", |of| of.probes_per_second, Goal::AtMost(100.0)),
-                row("start of an agent: CPU", "s", |of| of.start_cpu_seconds, Goal::None),
-            ],
-        })
+    fn report(&self, bench: &'static str, cases: &[Case], rows: Vec<Row>) -> Report {
+        let mut words = vec!["cargo xtask bench mesh".to_owned()];
+        let cases = cases.iter().filter_map(Case::to_possible_value);
+        words.extend(cases.map(|case| format!("--case {}", case.get_name())));
+        words.extend(self.clusters.map(|clusters| format!("--clusters {clusters}")));
+        words.extend(self.options.quick.then(|| "--quick".to_owned()));
+        let peer = if self.options.peer.is_some() { "commit d205b9f" } else { "none" };
+        Report { bench, peer: peer.to_owned(), command: words.join(" "), rows }
+    }
+
+    fn sizes(&self) -> (Size, OwnSize) {
+        let (size, own) = if self.options.quick { (QUICK, OWN_QUICK) } else { (FULL, OWN_FULL) };
+        (Size { clusters: self.clusters.unwrap_or(size.clusters), ..size }, own)
+    }
+
+    fn programs(&self) -> Result<Programs> {
+        let agent = self.options.ours("landbridge-agent")?;
+        Ok(Programs::in_folder(agent.parent().context("the agent is in no folder")?)?)
+    }
+
+    /// Measures our agent, then the earlier one. `measure` gets `true` for the earlier one.
+    fn both_agents<T>(&self, measure: impl Fn(&Path, bool) -> Result<T>) -> Result<(T, Option<T>)> {
+        let ours = measure(&self.options.ours("landbridge-agent")?, false)?;
+        Ok((ours, self.options.peer.as_ref().map(|peer| measure(peer, true)).transpose()?))
+    }
+
+    fn agent_memory(&self) -> Result<Vec<Row>> {
+        let (size, _) = self.sizes();
+        let (ours, peer) = self.both_agents(|program, _| {
+            let empty_mib = Agent::start(program, store(Size { endpoints: 0, ..size })?)?.memory_mib()?;
+            let agent = Agent::start(program, store(size)?)?;
+            let mib = agent.memory_mib()?;
+            eprintln!("{}: {empty_mib:.1} MiB without endpoints, {mib:.1} MiB with them", program.display());
+            #[expect(clippy::cast_precision_loss, reason = "a mesh has fewer than 2^52 endpoints")]
+            let bytes = (mib - empty_mib) * 1_048_576.0 / size.all_endpoints() as f64;
+            Ok((bytes, agent.cpu_seconds()?))
+        })?;
+        let bytes = (ours.0, peer.map(|(bytes, _)| bytes));
+        let seconds = (ours.1, peer.map(|(_, seconds)| seconds));
+        Ok(vec![
+            self.options.row("memory of an agent per endpoint", "B", bytes, Goal::AtMost(400.0)),
+            self.options.row("memory of an agent per endpoint", "B", bytes, Goal::RatioAtMost(0.333)),
+            self.options.row("start of an agent: CPU", "s", seconds, Goal::None),
+        ])
+    }
+
+    fn agent_change(&self) -> Result<Vec<Row>> {
+        let (size, _) = self.sizes();
+        let times = self.both_agents(|program, is_earlier| {
+            let (changes, pause) = if is_earlier { CHANGES_OF_PEER } else { CHANGES };
+            Agent::start(program, store(size)?)?.measure_changes(size, changes, pause)
+        })?;
+        let metric = "change of one endpoint: CPU of an agent";
+        Ok(vec![self.options.row(metric, "ms", times, Goal::RatioAtMost(0.01))])
+    }
+
+    fn probes(&self) -> Result<Vec<Row>> {
+        let rates =
+            self.both_agents(|program, _| Agent::start(program, store(MANY_NODES)?)?.measure_probes())?;
+        Ok(vec![self.options.row("probes of a node among 1,000", "1/s", rates, Goal::AtMost(100.0))])
+    }
+
+    fn apiserver_idle(&self) -> Result<Vec<Row>> {
+        // The rarest checks of a peer come once a minute.
+        let time = Duration::from_secs(if self.options.quick { 10 } else { 60 });
+        let percent = apiserver::idle_share(&self.programs()?, self.sizes(), time)? * 100.0;
+        Ok(vec![self.options.row("idle apiserver: CPU", "% of a core", (percent, None), Goal::AtMost(2.0))])
+    }
+
+    fn apiserver_change(&self) -> Result<Vec<Row>> {
+        let earlier = self.options.peer.as_ref().map(|agent| agent.with_file_name("landbridge-apiserver"));
+        let (ours, peer) = apiserver::change_times(&self.programs()?, earlier.as_deref(), self.sizes())?;
+        let own = (ours.own_ms, peer.map(|peer| peer.own_ms));
+        let copied = (ours.copied_ms, peer.map(|peer| peer.copied_ms));
+        let row = |metric, times| self.options.row(metric, "ms", times, Goal::RatioAtMost(0.01));
+        Ok(vec![
+            row("change of an own endpoint: CPU of an apiserver", own),
+            row("change of a peer's endpoint: CPU of an apiserver", copied),
+        ])
+    }
+
+    fn latency(&self) -> Result<Vec<Row>> {
+        let measured = latency::measure(&self.programs()?, self.sizes())?;
+        let row = |metric, unit, figure, goal| self.options.row(metric, unit, (figure, None), goal);
+        Ok(vec![
+            row("changes of pods", "1/s", measured.per_second, Goal::None),
+            row("from the source to a map in another cluster, p50", "ms", measured.p50_ms, Goal::None),
+            row(
+                "from the source to a map in another cluster, p99",
+                "ms",
+                measured.p99_ms,
+                Goal::AtMost(20.0),
+            ),
+        ])
     }
 }
 
-/// Starts a store with the records of all clusters.
+/// Starts a store with the copies of all clusters.
 fn store(size: Size) -> Result<Store> {
     let store = Store::start(0, PodWiring::Routed)?;
-    (1..=size.clusters).try_for_each(|cluster| store.write(size.records_of(cluster)))?;
+    size.numbers().try_for_each(|cluster| store.write(size.records_of(cluster, Layout::Cache)))?;
     Ok(store)
-}
-
-fn figures(program: &Path, size: Size, (changes, pause): (usize, Duration)) -> Result<Figures> {
-    let probes_per_second = Agent::start(program, store(MANY_NODES)?)?.measure_probes()?;
-    let without_endpoints = Size { endpoints: 0, ..size };
-    let empty = Agent::start(program, store(without_endpoints)?)?;
-    let empty_mib = empty.memory_mib()?;
-    drop(empty);
-
-    let agent = Agent::start(program, store(size)?)?;
-    let start_cpu_seconds = agent.cpu_seconds()?;
-    let memory_mib = agent.memory_mib()?;
-    #[expect(clippy::cast_precision_loss, reason = "a mesh has fewer than 2^52 endpoints")]
-    let endpoint_memory_bytes = (memory_mib - empty_mib) * 1_048_576.0 / size.all_endpoints() as f64;
-    eprintln!(
-        "{}: start {start_cpu_seconds} s of CPU, {empty_mib:.0} MiB without endpoints, {memory_mib:.0} MiB with them",
-        program.display()
-    );
-    let change_cpu_ms = agent.measure_changes(size, changes, pause)?;
-    eprintln!("{}: {change_cpu_ms:.3} ms of CPU per change", program.display());
-    Ok(Figures { start_cpu_seconds, change_cpu_ms, endpoint_memory_bytes, probes_per_second })
 }

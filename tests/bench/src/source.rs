@@ -5,8 +5,8 @@
 //! folder of manifests ──────► the earlier build ────► store ─► watch     until the watch sees it
 //! ```
 
-mod apiserver;
-mod objects;
+pub(crate) mod apiserver;
+pub(crate) mod objects;
 
 use std::path::Path;
 

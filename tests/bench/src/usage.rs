@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
@@ -19,6 +21,45 @@ pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
         fields.split_whitespace().skip(11).take(4).filter_map(|field| field.parse().ok()).collect();
     ensure!(ticks.len() == 4, "{path} has no CPU times");
     Ok(ticks.iter().sum::<f64>() / TICKS_PER_SECOND)
+}
+
+/// Returns the share of one processor that a process uses in the next `time`.
+pub(crate) fn cpu_share(pid: u32, time: Duration) -> Result<f64> {
+    let (before, start) = (cpu_seconds(pid)?, Instant::now());
+    sleep(time);
+    Ok((cpu_seconds(pid)? - before) / start.elapsed().as_secs_f64())
+}
+
+/// Waits until a process has used less than half a processor for some seconds.
+pub(crate) fn wait_until_calm(pid: u32) -> Result<()> {
+    while cpu_share(pid, Duration::from_secs(5))? >= 0.5 {}
+    Ok(())
+}
+
+/// Measures the CPU time that changes add to that of an idle process.
+pub(crate) struct ChangeMeter {
+    pid: u32,
+    idle_share: f64,
+}
+
+impl ChangeMeter {
+    /// Measures the idle process, for 10 s.
+    pub(crate) fn new(pid: u32) -> Result<Self> {
+        Ok(Self { pid, idle_share: cpu_share(pid, Duration::from_secs(10))? })
+    }
+
+    /// Returns the milliseconds for each of the `changes` that `make` makes.
+    pub(crate) fn measure(&self, changes: usize, make: impl FnOnce() -> Result<()>) -> Result<f64> {
+        let (before, start) = (cpu_seconds(self.pid)?, Instant::now());
+        make()?;
+        let (used, elapsed) = (cpu_seconds(self.pid)? - before, start.elapsed().as_secs_f64());
+        eprintln!(
+            "{changes} changes: {used:.2} s of CPU in {elapsed:.1} s, idle {:.1} %",
+            self.idle_share * 100.0
+        );
+        #[expect(clippy::cast_precision_loss, reason = "there are few changes")]
+        Ok((used - self.idle_share * elapsed).max(0.0) * 1000.0 / changes as f64)
+    }
 }
 
 /// Returns the resident memory of a process.

@@ -7,20 +7,20 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use etcd_client::{Client, Txn, TxnOp};
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, Keyspace, LandbridgeRecord, MaxClusters, NodeReport, ObjectName, Origin,
+    ClusterId, ClusterName, Keyspace, LandbridgeRecord, Layout, MaxClusters, NodeReport, ObjectName, Origin,
 };
 use landbridge_lab::{Etcd, Host, Lab, LabName, LabSpec, PodWiring, Process};
 use tokio::runtime::{Builder, Runtime};
 
 use super::records::{OWN_CLUSTER, OWN_ID, Record, Size, node_record};
-use crate::usage;
+use crate::usage::{self, ChangeMeter};
 
 const NODE: &str = "a1";
 /// etcd takes 128 operations in a transaction.
 const BATCH_LEN: usize = 100;
 const TIMEOUT: Duration = Duration::from_mins(10);
-/// How long the agent has to be idle before it is measured.
-const IDLE_TIME: Duration = Duration::from_secs(5);
+/// How long probes are counted.
+const PROBE_TIME: Duration = Duration::from_secs(5);
 
 /// An etcd on a node, with the records of this node.
 pub(crate) struct Store {
@@ -69,7 +69,7 @@ pub(crate) fn own_origin() -> Result<Origin> {
     Ok(Origin { keyspace: Keyspace::state(ClusterName::new(OWN_CLUSTER)?), cluster_id: id })
 }
 
-async fn write(client: &mut Client, records: Vec<Record>) -> Result<i64> {
+pub(super) async fn write(client: &mut Client, records: Vec<Record>) -> Result<i64> {
     let mut revision = 0;
     for batch in records.chunks(BATCH_LEN) {
         let puts = batch.iter().map(|(key, value)| TxnOp::put(key.as_str(), value.clone(), None));
@@ -99,13 +99,8 @@ impl Agent {
         let process = store.host.spawn("agent", command)?;
         let agent = Self { process, store };
         agent.store.run(async |client| agent.wait_for_report(client).await)?;
-        loop {
-            let (before, start) = (agent.cpu_seconds()?, Instant::now());
-            sleep(IDLE_TIME);
-            if agent.cpu_seconds()? - before < start.elapsed().as_secs_f64() / 2.0 {
-                return Ok(agent);
-            }
-        }
+        usage::wait_until_calm(agent.process.id())?;
+        Ok(agent)
     }
 
     pub(super) fn cpu_seconds(&self) -> Result<f64> {
@@ -123,28 +118,17 @@ impl Agent {
     /// Returns the CPU time for the change of one endpoint, in milliseconds. A slow agent needs a longer `pause` between
     /// two changes, because it would handle several together.
     pub(super) fn measure_changes(&self, size: Size, changes: usize, pause: Duration) -> Result<f64> {
-        let (before, start) = (self.cpu_seconds()?, Instant::now());
-        sleep(2 * IDLE_TIME);
-        let idle_share = (self.cpu_seconds()? - before) / start.elapsed().as_secs_f64();
-
-        let (before, start) = (self.cpu_seconds()?, Instant::now());
-        let Size { clusters, endpoints, .. } = size;
-        self.store.run(async |client| {
-            for change in 0..changes {
-                let cluster = u8::try_from(change % usize::from(clusters))? + 1;
-                let changed = size.endpoint(cluster, change * 7 % endpoints, change + 1);
-                write(client, vec![changed]).await?;
-                tokio::time::sleep(pause).await;
-            }
-            Ok(())
-        })?;
-        let (used, elapsed) = (self.cpu_seconds()? - before, start.elapsed().as_secs_f64());
-        eprintln!(
-            "{changes} changes: {used:.2} s of CPU in {elapsed:.1} s, idle {:.1} %",
-            idle_share * 100.0
-        );
-        #[expect(clippy::cast_precision_loss, reason = "there are few changes")]
-        Ok((used - idle_share * elapsed).max(0.0) * 1000.0 / changes as f64)
+        ChangeMeter::new(self.process.id())?.measure(changes, || {
+            self.store.run(async |client| {
+                let clusters: Vec<u8> = size.numbers().collect();
+                for change in 0..changes {
+                    let (cluster, index) = (clusters[change % clusters.len()], change * 7 % size.endpoints);
+                    write(client, vec![size.endpoint(cluster, index, change + 1, Layout::Cache)]).await?;
+                    tokio::time::sleep(pause).await;
+                }
+                Ok(())
+            })
+        })
     }
 
     /// Returns the echo requests per second that the node sends, as its kernel counts them.
@@ -159,9 +143,9 @@ impl Agent {
             Ok(value.parse()?)
         };
         // Until the nodes count as lost.
-        sleep(IDLE_TIME);
+        sleep(PROBE_TIME);
         let (before, start) = (sent()?, Instant::now());
-        sleep(IDLE_TIME);
+        sleep(PROBE_TIME);
         Ok((sent()? - before) / start.elapsed().as_secs_f64())
     }
 

@@ -1,12 +1,12 @@
-//! The records of simulated clusters, as an apiserver copies them for the agents of its own cluster.
+//! The records of simulated clusters, as they publish them or as an apiserver copies them for its agents.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 
 use landbridge_kvstore_schema::{
     AddressType, Backend, Capabilities, ClusterConfig, ClusterId, ClusterName, ClusterService, Identity,
-    IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, MaxClusters, NamespacedName, Node, NodeAddress,
-    NumericIdentity, ObjectName, Origin, Protocol, ServicePort, cluster_config_key,
+    IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, Layout, MaxClusters, NamespacedName, Node,
+    NodeAddress, NumericIdentity, ObjectName, Origin, Protocol, ServicePort, cluster_config_key,
 };
 
 /// The cluster of the agent. It has the last ID.
@@ -33,12 +33,18 @@ impl Size {
         usize::from(self.clusters) * self.endpoints
     }
 
+    /// The numbers of the clusters. Each is an ID, and the second byte of a pod CIDR. Real clusters use the others.
+    pub(super) fn numbers(self) -> impl Iterator<Item = u8> {
+        (4..OWN_ID).filter(|number| *number != 96).take(self.clusters.into())
+    }
+
     /// The records of cluster `number`.
-    pub(super) fn records_of(self, number: u8) -> Vec<Record> {
-        let name = ClusterName::new(&format!("c{number}")).expect("the name is valid");
+    pub(super) fn records_of(self, number: u8, layout: Layout) -> Vec<Record> {
+        let name = name_of(number);
         let id = ClusterId::new(number.into(), MaxClusters::Of255).expect("the ID is valid");
-        let origin = Origin { keyspace: Keyspace::cache(name.clone()), cluster_id: id };
-        let capabilities = Capabilities { synced_canaries: true, cached: true, ..Capabilities::default() };
+        let origin = Origin { keyspace: Keyspace { layout, cluster: name.clone() }, cluster_id: id };
+        let cached = layout == Layout::Cache;
+        let capabilities = Capabilities { synced_canaries: true, cached, ..Capabilities::default() };
         let mut records = vec![(cluster_config_key(&name), ClusterConfig { id, capabilities }.encode())];
         for kind in [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services] {
             records.push((origin.keyspace.canary(kind), b"2026-10-01T08:00:00Z".to_vec()));
@@ -50,7 +56,7 @@ impl Size {
         for service in 0..self.endpoints / ENDPOINTS_PER_SERVICE {
             records.extend(self.service(&origin, number, service));
         }
-        records.extend((0..self.endpoints).map(|index| self.endpoint(number, index, 0)));
+        records.extend((0..self.endpoints).map(|index| self.endpoint(number, index, 0, layout)));
         records
     }
 
@@ -79,7 +85,7 @@ impl Size {
     }
 
     /// The record of a pod. Each `version` has another identity.
-    pub(super) fn endpoint(self, number: u8, index: usize, version: usize) -> Record {
+    pub(super) fn endpoint(self, number: u8, index: usize, version: usize, layout: Layout) -> Record {
         let (address, node) = self.address(number, index);
         let pair = IpIdentityPair {
             ip: IpOrPrefix::address(address.into()),
@@ -92,8 +98,7 @@ impl Size {
             service_account: String::new(),
             named_ports: Vec::new(),
         };
-        let cluster = ClusterName::new(&format!("c{number}")).expect("the name is valid");
-        (Keyspace::cache(cluster).key(&pair.record_name()), pair.encode())
+        (Keyspace { layout, cluster: name_of(number) }.key(&pair.record_name()), pair.encode())
     }
 
     /// The address of a pod, and the number of its node.
@@ -103,6 +108,10 @@ impl Size {
         let node = byte(node) + 1;
         (Ipv4Addr::new(10, number, node, byte(place) + 3), node)
     }
+}
+
+pub(super) fn name_of(cluster: u8) -> ClusterName {
+    ClusterName::new(&format!("c{cluster}")).expect("the name is valid")
 }
 
 pub(crate) fn identity_of(cluster: u8, index: usize) -> NumericIdentity {

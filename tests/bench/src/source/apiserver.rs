@@ -19,7 +19,9 @@ use tokio::time::{sleep, timeout};
 use super::objects::{POD_CIDR, Pod, SERVICE_CIDR, Size};
 use crate::usage;
 
-const CLUSTER: &str = "bench";
+pub(crate) const CLUSTER: &str = "bench";
+/// The first cluster of a lab has ID 1.
+pub(crate) const CLUSTER_ID: u8 = 2;
 /// Records of the addresses of pods, in the schema of Cilium.
 const IP_RECORDS: &str = "cilium/state/ip/v1/default/";
 /// The apiserver writes keys with this prefix after all records.
@@ -32,24 +34,26 @@ const IDLE_SHARE: f64 = 0.05;
 const IDLE_TIME: Duration = Duration::from_secs(2);
 
 /// Where an apiserver reads the objects.
-pub(super) enum Source {
+pub(crate) enum Source {
     Kubernetes(SimulatedKubernetesApi),
     /// A folder with one file for each service and its pods.
     Manifests(TempDir),
 }
 
 /// A running apiserver. It is killed when this is dropped.
-pub(super) struct Apiserver {
+pub(crate) struct Apiserver {
     process: Child,
-    source: Source,
+    pub(crate) source: Source,
     size: Size,
-    client: Client,
+    /// Of its store.
+    pub(crate) url: String,
+    pub(crate) client: Client,
     data: TempDir,
     _ports: [ReservedPort; 2],
 }
 
 impl Source {
-    pub(super) fn kubernetes(size: Size) -> Result<Self> {
+    pub(crate) fn kubernetes(size: Size) -> Result<Self> {
         let api = SimulatedKubernetesApi::start()?;
         size.fixed_objects().for_each(|object| api.apply(object));
         size.pods().for_each(|pod| api.apply(pod.object()));
@@ -60,7 +64,7 @@ impl Source {
     }
 
     /// The folder has no endpoint slices, because the apiserver computes them for a folder.
-    pub(super) fn manifests(size: Size) -> Result<Self> {
+    pub(crate) fn manifests(size: Size) -> Result<Self> {
         let folder = tempfile::tempdir().context("cannot create a folder for manifests")?;
         write_manifests(&folder.path().join("cluster.yaml"), size.fixed_objects())?;
         for service in 0..size.services {
@@ -101,7 +105,7 @@ fn write_manifests(path: &Path, objects: impl Iterator<Item = Value>) -> Result<
 
 impl Apiserver {
     /// Starts the program, and waits until it has published all objects and is idle.
-    pub(super) async fn start(program: &Path, source: Source, size: Size) -> Result<Self> {
+    pub(crate) async fn start(program: &Path, source: Source, size: Size) -> Result<Self> {
         let data = tempfile::tempdir().context("cannot create a data directory")?;
         let ports = [ReservedPort::new()?, ReservedPort::new()?];
         let [listen, status] = [&ports[0], &ports[1]].map(|port| format!("127.0.0.1:{}", port.number()));
@@ -109,7 +113,7 @@ impl Apiserver {
         let log = File::create(data.path().join("log")).context("cannot create a log")?;
 
         let mut command = Command::new(program);
-        command.args(["serve", "--cluster", CLUSTER, "--cluster-id", "1"]);
+        command.args(["serve", "--cluster", CLUSTER, "--cluster-id", &CLUSTER_ID.to_string()]);
         command.args(["--listen", &listen, "--advertise", &url]);
         command.arg("--data-dir").arg(data.path().join("data"));
         command.arg("--admin-socket").arg(data.path().join("admin.sock"));
@@ -128,18 +132,32 @@ impl Apiserver {
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut process = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
         let started = async {
-            let client = connect(program, data.path(), &url).await?;
+            let (data_dir, credentials) = (data.path().join("data"), data.path().join("client"));
+            let client = connect(program, CLUSTER, &data_dir, &credentials, &url).await?;
             wait_until_published(client.clone(), size.pods).await?;
             wait_until_idle(process.id()).await?;
             Ok(client)
         };
         match limited("publish all objects", Box::pin(started)).await {
-            Ok(client) => Ok(Self { process, source, size, client, data, _ports: ports }),
+            Ok(client) => Ok(Self { process, source, size, url, client, data, _ports: ports }),
             Err(error) => {
                 let _ = process.kill().and_then(|()| process.wait());
                 Err(error.context(last_lines(data.path())))
             }
         }
+    }
+
+    pub(crate) fn id(&self) -> u32 {
+        self.process.id()
+    }
+
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        self.data.path().join("data")
+    }
+
+    /// The folder with the certificate of the administrator.
+    pub(crate) fn credentials(&self) -> PathBuf {
+        self.data.path().join("client")
     }
 
     pub(super) fn cpu_seconds(&self) -> Result<f64> {
@@ -151,7 +169,7 @@ impl Apiserver {
     }
 
     /// Changes one pod after the other, each after the change before it was published.
-    pub(super) async fn publish_changes(&mut self, pods: std::ops::Range<usize>) -> Result<()> {
+    pub(crate) async fn publish_changes(&mut self, pods: std::ops::Range<usize>) -> Result<()> {
         let prefix = Some(WatchOptions::new().with_prefix());
         let mut events = self.client.watch(IP_RECORDS, prefix).await.context("cannot watch the store")?;
         for pod in self.size.pods().skip(pods.start).take(pods.len()) {
@@ -190,15 +208,18 @@ fn last_lines(data: &Path) -> String {
     format!("the end of its log:\n{}", lines[lines.len().saturating_sub(12)..].join("\n"))
 }
 
-/// Connects to the store as its administrator, when it runs.
-async fn connect(program: &Path, data: &Path, url: &str) -> Result<Client> {
-    let out = data.join("client");
+/// Connects to the store as its administrator, when it runs. Writes the certificate into the folder `out`.
+pub(crate) async fn connect(
+    program: &Path,
+    cluster: &str,
+    data_dir: &Path,
+    out: &Path,
+    url: &str,
+) -> Result<Client> {
     loop {
         let mut issue = Command::new(program);
-        issue
-            .args(["certificate", "--user", &format!("admin-{CLUSTER}"), "--data-dir"])
-            .arg(data.join("data"));
-        issue.arg("--out").arg(&out).stdout(Stdio::null()).stderr(Stdio::null());
+        issue.args(["certificate", "--user", &format!("admin-{cluster}"), "--data-dir"]).arg(data_dir);
+        issue.arg("--out").arg(out).stdout(Stdio::null()).stderr(Stdio::null());
         if issue.status().context("cannot run the apiserver")?.success() {
             break;
         }

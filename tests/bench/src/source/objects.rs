@@ -19,16 +19,16 @@ const TIME: &str = "2026-12-01T08:00:00Z";
 ///
 /// Each number must be a multiple of the one above it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Size {
-    pub(super) nodes: usize,
-    pub(super) namespaces: usize,
-    pub(super) services: usize,
-    pub(super) pods: usize,
+pub(crate) struct Size {
+    pub(crate) nodes: usize,
+    pub(crate) namespaces: usize,
+    pub(crate) services: usize,
+    pub(crate) pods: usize,
 }
 
 /// One pod of a Deployment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pod {
+pub(crate) struct Pod {
     number: usize,
     size: Size,
 }
@@ -41,7 +41,7 @@ impl Size {
         namespaces.chain(nodes).chain((0..self.services).map(move |service| self.service_object(service)))
     }
 
-    pub(super) fn pods(self) -> impl Iterator<Item = Pod> {
+    pub(crate) fn pods(self) -> impl Iterator<Item = Pod> {
         (0..self.pods).map(move |number| Pod { number, size: self })
     }
 
@@ -110,7 +110,7 @@ impl Size {
 }
 
 impl Pod {
-    pub(super) fn address(self) -> Ipv4Addr {
+    pub(crate) fn address(self) -> Ipv4Addr {
         let offset = self.node() * NODE_ADDRESSES + 2 + self.number / self.size.nodes;
         Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 0, 0, 0)) + to_u32(offset))
     }
@@ -148,12 +148,12 @@ impl Pod {
         })
     }
 
-    pub(super) fn object(self) -> Value {
+    pub(crate) fn object(self) -> Value {
         self.with_track(self.is_canary())
     }
 
     /// The pod after its label `track` has changed. It then has the identity of other pods of its service.
-    pub(super) fn changed_object(self) -> Value {
+    pub(crate) fn changed_object(self) -> Value {
         self.with_track(!self.is_canary())
     }
 

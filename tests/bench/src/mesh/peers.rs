@@ -1,0 +1,172 @@
+//! Simulated peers: each is a `landbridge-kvstore` on loopback with the records of a cluster. They do not read the apiserver.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use etcd_client::{Certificate, Client, ConnectOptions, GetOptions, TlsOptions};
+use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord, Layout, Peer, StoreEndpoints};
+use landbridge_lab::{Etcd, EtcdMember};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rustix::thread::disable_transparent_huge_pages;
+use tempfile::TempDir;
+use tokio::time::sleep;
+
+use super::agent::write;
+use super::records::{Size, name_of};
+
+const COPY_TIMEOUT: Duration = Duration::from_mins(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Running stores. They are killed when this is dropped.
+pub(super) struct Peers {
+    /// With the number of the cluster.
+    stores: Vec<(u8, Etcd, Client)>,
+    size: Size,
+    credentials: Credentials,
+    /// Number of changes until now.
+    changes: usize,
+    _folder: TempDir,
+}
+
+/// What an apiserver needs to read a peer.
+pub(super) struct Access {
+    pub(super) name: ClusterName,
+    pub(super) id: u8,
+    pub(super) url: String,
+    pub(super) pod_cidr: String,
+    pub(super) endpoints: usize,
+    pub(super) credentials: Credentials,
+}
+
+/// All in PEM format.
+#[derive(Clone)]
+pub(super) struct Credentials {
+    pub(super) ca: String,
+    pub(super) certificate: String,
+    pub(super) key: String,
+}
+
+impl Peers {
+    /// Starts the stores, and writes their records.
+    pub(super) async fn start(program: &Path, size: Size) -> Result<Self> {
+        let folder = tempfile::tempdir().context("cannot create a folder for the stores of peers")?;
+        let credentials = Credentials::generate()?;
+        credentials.write(folder.path())?;
+        let spawn = |number: u8| {
+            let mut member = EtcdMember::single(&folder.path().join(number.to_string()))?;
+            member.client_url = member.client_url.replace("http:", "https:");
+            let mut command = Command::new(program);
+            command.arg("--cert-file").arg(folder.path().join("certificate.pem"));
+            command.arg("--key-file").arg(folder.path().join("key.pem"));
+            // The stores should leave processors and disk to the measured programs.
+            command.args([
+                "--heartbeat-interval",
+                "5000",
+                "--election-timeout",
+                "50000",
+                "--unsafe-no-fsync",
+            ]);
+            command.env("TOKIO_WORKER_THREADS", "1");
+            anyhow::Ok((number, member.spawn(command)?))
+        };
+        // They inherit this. With huge pages, each would need 30 MiB.
+        disable_transparent_huge_pages(true)?;
+        let spawned: Result<Vec<_>> = size.numbers().map(spawn).collect();
+        disable_transparent_huge_pages(false)?;
+
+        let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(&credentials.ca));
+        let options = ConnectOptions::new().with_tls(tls);
+        let mut stores = Vec::new();
+        for (number, mut store) in spawned? {
+            store.wait_until_ready()?;
+            let mut client = Client::connect([&store.endpoint], Some(options.clone())).await?;
+            let (urls, ca_certificates) = (vec![store.endpoint.clone()], credentials.ca.clone());
+            let endpoints = StoreEndpoints { urls, ca_certificates, flow_relay: None };
+            let mut records = size.records_of(number, Layout::State);
+            records.push((StoreEndpoints::key().to_string(), endpoints.encode()));
+            write(&mut client, records).await?;
+            stores.push((number, store, client));
+        }
+        Ok(Self { stores, size, credentials, changes: 0, _folder: folder })
+    }
+
+    pub(super) fn access(&self) -> Vec<Access> {
+        let access = |(number, store, _): &(u8, Etcd, Client)| Access {
+            name: name_of(*number),
+            id: *number,
+            url: store.endpoint.clone(),
+            pod_cidr: format!("10.{number}.0.0/16"),
+            endpoints: self.size.endpoints,
+            credentials: self.credentials.clone(),
+        };
+        self.stores.iter().map(access).collect()
+    }
+
+    /// Changes the identity of one endpoint. The peers take turns.
+    pub(super) async fn change(&mut self) -> Result<()> {
+        self.changes += 1;
+        let turn = self.changes % self.stores.len();
+        let (number, _, client) = &mut self.stores[turn];
+        let index = self.changes * 7 % self.size.endpoints;
+        write(client, vec![self.size.endpoint(*number, index, self.changes, Layout::State)]).await.map(drop)
+    }
+}
+
+impl Credentials {
+    /// Creates a CA, and one certificate for all stores and their clients.
+    fn generate() -> Result<Self> {
+        let mut ca = CertificateParams::default();
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        ca.distinguished_name.push(DnType::CommonName, "peers");
+        let (ca_key, key) = (KeyPair::generate()?, KeyPair::generate()?);
+        let ca_pem = ca.self_signed(&ca_key)?.pem();
+        let names = ["*.mesh.cilium.io", "127.0.0.1"].map(str::to_owned);
+        let certificate = CertificateParams::new(names)?.signed_by(&key, &Issuer::new(ca, ca_key))?;
+        Ok(Self { ca: ca_pem, certificate: certificate.pem(), key: key.serialize_pem() })
+    }
+
+    /// Writes the files with the names that an apiserver expects.
+    fn write(&self, folder: &Path) -> Result<()> {
+        fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        for (name, text) in
+            [("ca.pem", &self.ca), ("certificate.pem", &self.certificate), ("key.pem", &self.key)]
+        {
+            fs::write(folder.join(name), text).with_context(|| format!("cannot write {name}"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Makes the apiserver with this store and data directory read `peers`, and waits until it has copied their endpoints.
+pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access]) -> Result<()> {
+    let mut records = Vec::new();
+    for Access { name, id, url, pod_cidr, credentials, .. } in peers {
+        credentials.write(&data_dir.join("peers").join(name.as_str()))?;
+        let peer = Peer {
+            id: (*id).into(),
+            endpoints: vec![url.clone()],
+            ca_certificate: credentials.ca.clone(),
+            pod_cidrs: vec![pod_cidr.parse()?],
+            node_addresses: Vec::new(),
+            unconfirmed_until: None,
+            flow_relays: Vec::new(),
+        };
+        records.push((Peer::key(name).to_string(), peer.encode()));
+    }
+    write(store, records).await?;
+
+    let start = Instant::now();
+    let count = GetOptions::new().with_prefix().with_count_only();
+    for Access { name, endpoints, .. } in peers {
+        let (prefix, wanted) = (format!("cilium/cache/ip/v1/{name}/"), i64::try_from(*endpoints)?);
+        while store.get(prefix.as_str(), Some(count.clone())).await?.count() < wanted {
+            ensure!(start.elapsed() < COPY_TIMEOUT, "the apiserver has not copied the endpoints of {name}");
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    eprintln!("{} peers copied in {:.1?}", peers.len(), start.elapsed());
+    Ok(())
+}
