@@ -78,6 +78,8 @@ fn run(
             loop {
                 // A failed connection is the client's to repeat.
                 if let Ok((stream, _)) = listener.accept().await {
+                    // As Kubernetes does. Otherwise events would wait for acknowledgements.
+                    let _ = stream.set_nodelay(true);
                     connections.spawn(serve_connection(stream, Arc::clone(shared)));
                 }
                 while connections.try_join_next().is_some() {}
