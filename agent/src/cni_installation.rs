@@ -23,6 +23,15 @@ use crate::files::replace;
 use crate::view::NodeView;
 
 const PLUGIN: &str = "landbridge-cni";
+/// containerd runs this plugin for each pod. Some nodes do not have it, such as those of k3s without Flannel.
+const LOOPBACK: &str = "loopback";
+const LOOPBACK_SUBSTITUTE: &str = r#"#!/bin/sh
+# Installed by Landbridge, because containerd needs a plugin with this name. landbridge-cni sets the interface up.
+case "$CNI_COMMAND" in
+ADD) echo '{"cniVersion": "0.3.1"}' ;;
+VERSION) echo '{"cniVersion": "0.3.1", "supportedVersions": ["0.3.1"]}' ;;
+esac
+"#;
 /// Container runtimes use the first configuration in alphabetical order.
 const CONFIGURATION: &str = "05-landbridge.conflist";
 /// Extensions of the files that container runtimes read (libcni, `ConfFiles`).
@@ -61,6 +70,7 @@ impl CniDirs {
             if !self.plugins.join(PLUGIN).exists() {
                 block_in_place(|| self.install_plugin())?;
             }
+            block_in_place(|| self.install_loopback())?;
             if block_in_place(|| self.install_configuration(&agent_socket))? {
                 info!(directory = %self.configuration.display(), "installed the CNI plugin");
             }
@@ -76,13 +86,17 @@ impl CniDirs {
         }
     }
 
-    /// Removes both files.
+    /// Removes all installed files.
     ///
     /// # Errors
     /// If a file cannot be removed.
     pub(crate) fn remove(&self) -> anyhow::Result<()> {
+        let loopback = Some(self.plugins.join(LOOPBACK))
+            .filter(|path| fs::read(path).is_ok_and(|found| found == LOOPBACK_SUBSTITUTE.as_bytes()));
         // Without the configuration, the runtime does not look for the plugin.
-        for path in [self.configuration.join(CONFIGURATION), self.plugins.join(PLUGIN)] {
+        for path in
+            [self.configuration.join(CONFIGURATION), self.plugins.join(PLUGIN)].into_iter().chain(loopback)
+        {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(error).with_context(|| format!("cannot remove {}", path.display()));
@@ -99,6 +113,15 @@ impl CniDirs {
             std::env::current_exe().context("cannot find the agent's program")?.with_file_name(PLUGIN);
         let plugin = fs::read(&source).with_context(|| format!("cannot read {}", source.display()))?;
         install(&self.plugins, PLUGIN, &plugin, 0o755)
+    }
+
+    /// Installs a substitute if the node has no loopback plugin.
+    fn install_loopback(&self) -> anyhow::Result<()> {
+        // The target of a link may be missing in this container only.
+        if self.plugins.join(LOOPBACK).symlink_metadata().is_ok() {
+            return Ok(());
+        }
+        install(&self.plugins, LOOPBACK, LOOPBACK_SUBSTITUTE.as_bytes(), 0o755)
     }
 
     /// Writes the configuration if it is missing or different. Returns whether it was.
@@ -158,5 +181,20 @@ mod tests {
         dirs.remove().unwrap();
         dirs.remove().unwrap();
         assert!(!dirs.configuration.join(CONFIGURATION).exists());
+    }
+
+    #[test]
+    fn a_loopback_plugin_of_the_node_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = CniDirs { plugins: dir.path().join("bin"), configuration: dir.path().join("net.d") };
+        let loopback = dirs.plugins.join(LOOPBACK);
+        dirs.install_loopback().unwrap();
+        assert!(loopback.exists());
+        dirs.remove().unwrap();
+        assert!(!loopback.exists());
+        fs::write(&loopback, "of the node").unwrap();
+        dirs.install_loopback().unwrap();
+        dirs.remove().unwrap();
+        assert_eq!(fs::read_to_string(&loopback).unwrap(), "of the node");
     }
 }

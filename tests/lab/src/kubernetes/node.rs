@@ -87,6 +87,7 @@ impl Node {
         let plugin = self.folder.join("opt/cni/bin/landbridge-cni");
         fs::copy(self.config.landbridge.cni(), &plugin).map_err(DeploymentError::file("write", &plugin))?;
         write(&self.folder.join("opt/cni/net.d/landbridge.conflist"), CNI_CONFIG)?;
+        self.use_internal_loopback()?;
 
         let certificates = self.folder.join("opt/etc/certificates");
         issue_certificate(&self.config.landbridge, apiserver_data, self.host.name(), &certificates)?;
@@ -115,6 +116,7 @@ impl Node {
             fs::copy(&plugin, self.folder.join("opt/cni/bin").join(name))
                 .map_err(DeploymentError::file("copy", &plugin))?;
         }
+        self.use_internal_loopback()?;
         let ranges: Vec<Value> = pod_cidrs.iter().map(|cidr| json!([{ "subnet": cidr }])).collect();
         let routes = json!([{ "dst": "0.0.0.0/0" }, { "dst": "::/0" }]);
         let config = json!({ "cniVersion": "1.0.0", "name": "reference", "plugins": [
@@ -126,6 +128,12 @@ impl Node {
             { "type": "portmap", "capabilities": { "portMappings": true } },
         ] });
         Ok(write(&self.folder.join("opt/cni/net.d/reference.conflist"), config.to_string())?)
+    }
+
+    /// Lets containerd work without a loopback plugin. By default, it needs one.
+    fn use_internal_loopback(&self) -> Result<(), LabError> {
+        let config = format!("{CONTAINERD_CONFIG}use_internal_loopback = true\n");
+        write(&self.folder.join("opt/etc/containerd.toml"), config)
     }
 
     /// Starts the node, or starts it again after [`Node::power_off`].
