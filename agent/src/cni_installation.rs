@@ -142,6 +142,15 @@ impl CniDirs {
         Ok(!is_installed)
     }
 
+    /// Returns a configuration that the container runtime would use instead of ours, unless ours is installed already.
+    ///
+    /// Multus is none: it calls the plugin of the next configuration.
+    pub(crate) fn obstacle(&self) -> Option<String> {
+        let first = self.first_configuration().ok()??;
+        let is_installed = self.configuration.join(CONFIGURATION).exists();
+        (!is_installed && first.as_str() < CONFIGURATION && !first.contains("multus")).then_some(first)
+    }
+
     /// Returns the file that the container runtime uses.
     fn first_configuration(&self) -> anyhow::Result<Option<String>> {
         let context = || format!("cannot list {}", self.configuration.display());
@@ -181,6 +190,21 @@ mod tests {
         dirs.remove().unwrap();
         dirs.remove().unwrap();
         assert!(!dirs.configuration.join(CONFIGURATION).exists());
+    }
+
+    #[test]
+    fn a_configuration_that_sorts_first_prevents_the_first_installation() {
+        let obstacle = |names: &[&str]| {
+            let dir = tempfile::tempdir().unwrap();
+            for name in names {
+                fs::write(dir.path().join(name), "{}").unwrap();
+            }
+            CniDirs { plugins: PathBuf::new(), configuration: dir.path().to_owned() }.obstacle()
+        };
+        assert_eq!(obstacle(&["05-cilium.conflist"]).as_deref(), Some("05-cilium.conflist"));
+        for names in [&[][..], &["10-aws.conflist"], &["00-multus.conf"], &["00-other.conf", CONFIGURATION]] {
+            assert_eq!(obstacle(names), None, "{names:?}");
+        }
     }
 
     #[test]

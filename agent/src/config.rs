@@ -24,6 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Run the agent of a node: it reads the cluster's store and programs the node's datapath
 #[derive(Debug, Parser)]
 #[command(name = "landbridge-agent", version, after_help = EXAMPLES)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct Args {
     /// Name of the cluster
     #[arg(long, env = "LANDBRIDGE_AGENT_CLUSTER", value_name = "NAME", help_heading = "Node")]
@@ -44,6 +45,9 @@ pub struct Args {
     /// Name of the node, as in its Node object
     #[arg(long, env = "LANDBRIDGE_AGENT_NODE", value_name = "NAME", help_heading = "Node")]
     node: ObjectName,
+    /// Check that this machine meets the requirements of the agent, and change nothing
+    #[arg(long, help_heading = "Node")]
+    pub check: bool,
 
     /// URL of the cluster's store (repeatable, or separated by commas)
     #[arg(

@@ -34,6 +34,7 @@ pub mod cni;
 pub mod config;
 pub mod hubble;
 pub mod monitor;
+pub mod preflight;
 
 mod address_announcer;
 mod certificate;
@@ -59,7 +60,6 @@ mod network_namespace;
 mod node_api;
 mod node_network;
 mod pod_cidr;
-mod preflight;
 mod reconciler;
 mod report;
 mod routes;

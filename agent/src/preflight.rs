@@ -1,15 +1,18 @@
 //! Checks the requirements of the agent before it changes anything on the machine.
 
 use std::fmt;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use landbridge_bpf_loader::{DatapathError, Kernel};
 use rustix::fs::statfs;
 use tracing::warn;
 
+use crate::cni_installation::CniDirs;
 use crate::config::Config;
 use crate::netlink::Netlink;
-use crate::node_network::{UplinkError, Uplinks};
+use crate::node_network::{OVERLAY_INTERFACE, OVERLAY_PORT, UplinkError, Uplinks};
 
 /// Type of a cgroup v2 filesystem in statfs(2).
 const CGROUP2_MAGIC: i64 = 0x6367_7270;
@@ -28,6 +31,9 @@ enum Missing {
     CgroupV2(PathBuf),
     BpfFilesystem(PathBuf),
     Uplink(UplinkError),
+    OverlayPort,
+    /// The name of another CNI configuration that sorts first.
+    FirstConfiguration(String),
 }
 
 impl fmt::Display for Missing {
@@ -44,6 +50,15 @@ impl fmt::Display for Missing {
                 path.display()
             ),
             Self::Uplink(error) => error.fmt(f),
+            Self::OverlayPort => write!(
+                f,
+                "another interface or program uses UDP port {OVERLAY_PORT}, which {OVERLAY_INTERFACE} needs: remove it, for \
+                 example `ip link delete flannel.1` or `cilium_vxlan`"
+            ),
+            Self::FirstConfiguration(name) => write!(
+                f,
+                "the container runtime would use the CNI configuration {name}, because its name sorts first: remove it"
+            ),
         }
     }
 }
@@ -74,6 +89,10 @@ pub(crate) async fn check(config: &Config, netlink: &Netlink) -> Result<Uplinks,
     if config.bpf_dir.ancestors().find_map(filesystem_type) != Some(BPF_FS_MAGIC) {
         missing.push(Missing::BpfFilesystem(config.bpf_dir.clone()));
     }
+    if netlink.interface(OVERLAY_INTERFACE).await.is_ok_and(|own| own.is_none()) && is_taken(OVERLAY_PORT) {
+        missing.push(Missing::OverlayPort);
+    }
+    missing.extend(config.cni_dirs.as_ref().and_then(CniDirs::obstacle).map(Missing::FirstConfiguration));
     match Uplinks::find(netlink, &config.uplinks).await {
         Ok(uplinks) if missing.is_empty() => {
             for missing in uplinks.missing() {
@@ -85,6 +104,20 @@ pub(crate) async fn check(config: &Config, netlink: &Netlink) -> Result<Uplinks,
         Err(error) => missing.push(Missing::Uplink(error)),
     }
     Err(PreflightError(missing))
+}
+
+/// Checks all requirements, for `--check`.
+///
+/// # Errors
+/// All missing requirements.
+pub async fn check_only(config: &Config) -> anyhow::Result<()> {
+    check(config, &Netlink::connect()?).await?;
+    Ok(())
+}
+
+/// Whether a program or a tunnel interface uses a UDP port.
+fn is_taken(port: u16) -> bool {
+    UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 /// Returns the type of the filesystem of `path`, if the path exists.

@@ -9,6 +9,7 @@ use landbridge_agent::agent::Agent;
 use landbridge_agent::cleanup::CleanupArgs;
 use landbridge_agent::config::{Args, Config};
 use landbridge_agent::monitor::MonitorArgs;
+use landbridge_agent::preflight;
 use landbridge_daemon::shutdown_signal;
 use tracing::{error, info};
 
@@ -28,6 +29,9 @@ async fn main() -> ExitCode {
         });
     }
     let args = Args::parse();
+    if args.check {
+        return exit_code(Box::pin(check(args)).await);
+    }
     if let Err(error) = args.log.init() {
         eprintln!("{error:#}");
         return ExitCode::from(2);
@@ -49,6 +53,10 @@ fn exit_code(outcome: anyhow::Result<()>) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+async fn check(args: Args) -> anyhow::Result<()> {
+    preflight::check_only(&Config::try_from(args)?).await
 }
 
 async fn run(args: Args) -> anyhow::Result<()> {
