@@ -45,6 +45,7 @@ use crate::brake::{Brake, PruneRequests};
 use crate::objects::{LatestObjects, Objects};
 pub use annotation::{AnnotatedFile, AnnotationError, annotate};
 use directory::ManifestDir;
+pub(crate) use kubernetes::event_note;
 pub use kubernetes::{
     LoadBalancerAssigner, assign_node_cidrs, check_availability, connect as connect_kubernetes,
     report_service_policies,

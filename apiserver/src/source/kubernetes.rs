@@ -41,6 +41,7 @@ use crate::objects::Objects;
 
 pub use availability::check_availability;
 pub use connection::connect;
+pub(crate) use event_reporter::event_note;
 pub(super) use kinds::list_policy_objects;
 pub use load_balancer_ips::LoadBalancerAssigner;
 pub use node_cidrs::assign_node_cidrs;

@@ -1,39 +1,54 @@
 //! Writes the state of connections to the status of `MeshPeer` objects, and its changes as Events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use k8s_openapi::jiff::Timestamp;
-use kube::Resource;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
+use kube::{Resource, ResourceExt};
 use landbridge_kvstore_schema::ClusterName;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::debug;
 
-use super::{FIELD_MANAGER, KubernetesObjects, MeshPeerStatus, PeerCondition};
+use super::{FIELD_MANAGER, KubernetesObjects, MeshPeer, MeshPeerStatus, PeerCondition};
 use crate::peers::PeerStates;
 use crate::peers::state::PeerState;
+use crate::source::event_note;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Message and revision can change every second. Without another reason, they are written this often.
 const DETAILS_INTERVAL: Duration = Duration::from_mins(1);
+/// How often the objects are compared with what was written. Their spec may have changed, or they may be new.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const READY: &str = "Ready";
 
 impl KubernetesObjects {
     /// Reports the states of all peers while this replica is the publisher, until the future is dropped.
     pub async fn report_peers(self, states: PeerStates, is_publisher: watch::Receiver<bool>) {
         let recorder = Recorder::new(self.client.clone(), Reporter::from(FIELD_MANAGER));
-        let mut written: BTreeMap<_, (PeerSummary, Instant)> = BTreeMap::new();
+        let mut written: BTreeMap<ClusterName, (PeerSummary, Instant)> = BTreeMap::new();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut checked = Instant::now();
         loop {
             ticks.tick().await;
             let states = if *is_publisher.borrow() { states.borrow().clone() } else { BTreeMap::new() };
             written.retain(|name, _| states.contains_key(name));
+            if !written.is_empty() && checked.elapsed() >= CHECK_INTERVAL {
+                checked = Instant::now();
+                if let Ok(Some(objects)) = self.list_peers().await {
+                    let current: BTreeSet<_> = objects
+                        .iter()
+                        .filter(|object| has_current_status(object))
+                        .map(ResourceExt::name_any)
+                        .collect();
+                    written.retain(|name, _| current.contains(name.as_str()));
+                }
+            }
             for (name, state) in states {
                 let now = Instant::now();
                 let summary = PeerSummary::new(&state.borrow(), now);
@@ -59,17 +74,11 @@ impl KubernetesObjects {
         recorder: &Recorder,
     ) -> anyhow::Result<()> {
         let object = self.mesh_peers().get(peer.as_str()).await.context("cannot read a MeshPeer")?;
-        let known = object.status.as_ref().and_then(|status| status.conditions.first());
+        let known = ready_condition(&object);
         let now = Timestamp::from_second(Timestamp::now().as_second())?;
         let condition = summary.condition(known, object.metadata.generation.unwrap_or_default(), now);
         let is_new_reason = known.is_none_or(|known| known.reason != condition.reason);
-        let event = Event {
-            type_: if summary.is_ready() { EventType::Normal } else { EventType::Warning },
-            reason: condition.reason.clone(),
-            note: Some(summary.message.clone()).filter(|message| !message.is_empty()),
-            action: "Connect".to_owned(),
-            secondary: None,
-        };
+        let event = summary.event();
         let status =
             MeshPeerStatus { conditions: vec![condition], revisions_behind: summary.revisions_behind };
         let patch = Patch::Merge(json!({ "status": status }));
@@ -80,6 +89,16 @@ impl KubernetesObjects {
         }
         Ok(())
     }
+}
+
+fn ready_condition(object: &MeshPeer) -> Option<&PeerCondition> {
+    object.status.as_ref()?.conditions.iter().find(|condition| condition.condition_type == READY)
+}
+
+/// Whether the status describes the latest spec. `kubectl wait` and Flux ignore a condition of an earlier one.
+fn has_current_status(object: &MeshPeer) -> bool {
+    let generation = object.metadata.generation.unwrap_or_default();
+    ready_condition(object).is_some_and(|condition| condition.observed_generation == generation)
 }
 
 /// What the status of a `MeshPeer` shows.
@@ -105,6 +124,17 @@ impl PeerSummary {
         self.reason == "Synced"
     }
 
+    /// Returns the Event for a new reason. Steps of a connection that works are no warnings.
+    fn event(&self) -> Event {
+        Event {
+            type_: if self.reason == "Unreachable" { EventType::Warning } else { EventType::Normal },
+            reason: self.reason.clone(),
+            note: Some(event_note(&self.message)).filter(|note| !note.is_empty()),
+            action: "Connect".to_owned(),
+            secondary: None,
+        }
+    }
+
     /// Returns the new condition. Without a change of `status`, it keeps the time of the known one.
     fn condition(&self, known: Option<&PeerCondition>, generation: i64, now: Timestamp) -> PeerCondition {
         let status = if self.is_ready() { "True" } else { "False" };
@@ -124,6 +154,28 @@ impl PeerSummary {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_status_is_outdated_after_a_change_of_the_spec() {
+        let ready =
+            PeerSummary::new(&PeerState::new(), Instant::now()).condition(None, 1, Timestamp::UNIX_EPOCH);
+        let is_current = |generation: i64, conditions: &[&PeerCondition]| {
+            let object = json!({"metadata": {"generation": generation}, "spec": {}, "status": {"conditions": conditions}});
+            has_current_status(&serde_json::from_value(object).unwrap())
+        };
+        assert!(is_current(1, &[&ready]));
+        assert!(!is_current(2, &[&ready]) && !is_current(1, &[]));
+    }
+
+    #[test]
+    fn only_an_outage_is_a_warning() {
+        let event = |reason: &str| {
+            PeerSummary { reason: reason.to_owned(), message: "ä".repeat(2000), revisions_behind: 0 }.event()
+        };
+        assert_eq!(event("Syncing").type_, EventType::Normal);
+        assert_eq!(event("Unreachable").type_, EventType::Warning);
+        assert_eq!(event("Unreachable").note.unwrap().len(), 1024, "Kubernetes refuses more bytes");
+    }
 
     #[test]
     fn the_time_of_a_condition_is_that_of_its_last_change() {

@@ -12,7 +12,12 @@ use super::observed_objects::ObjectProblem;
 /// Maximum number of waiting Events. Further ones are dropped: `clusterctl status` shows all problems.
 const MAX_WAITING: usize = 100;
 /// Maximum length of the text of an Event (Kubernetes, `events.k8s.io/v1`).
-const MAX_NOTE_CHARS: usize = 1000;
+const MAX_NOTE_BYTES: usize = 1024;
+
+/// Shortens a message for an Event.
+pub(crate) fn event_note(message: &str) -> String {
+    message[..message.floor_char_boundary(MAX_NOTE_BYTES)].to_owned()
+}
 
 /// Sends Events, one at a time.
 #[derive(Debug)]
@@ -28,7 +33,7 @@ impl EventReporter {
                 let event = Event {
                     type_: EventType::Warning,
                     reason: "CannotUse".to_owned(),
-                    note: Some(problem.message.chars().take(MAX_NOTE_CHARS).collect()),
+                    note: Some(event_note(&problem.message)),
                     action: "Publish".to_owned(),
                     secondary: None,
                 };
