@@ -33,6 +33,8 @@ spec:
         seccompProfile: {type: RuntimeDefault}
         # The profiles of container runtimes forbid to change kernel parameters and to enter network namespaces.
         appArmorProfile: {type: Unconfined}
+        # With SELinux, other containers may not write to the folders of their node.
+        seLinuxOptions: {type: spc_t}
       containers:
         - name: agent
           image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"

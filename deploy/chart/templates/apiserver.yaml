@@ -99,7 +99,10 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector: {matchLabels: {app.kubernetes.io/name: landbridge-apiserver}}
-      securityContext: {seccompProfile: {type: RuntimeDefault}}
+      securityContext:
+        seccompProfile: {type: RuntimeDefault}
+        # With SELinux, other containers may not write to the folders of their node.
+        seLinuxOptions: {type: spc_t}
       containers:
         - name: apiserver
           image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"
