@@ -77,7 +77,11 @@ spec:
   selector: {matchLabels: {app.kubernetes.io/name: landbridge-apiserver}}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: landbridge-apiserver, app.kubernetes.io/part-of: landbridge}
+      labels:
+        app.kubernetes.io/name: landbridge-apiserver
+        app.kubernetes.io/part-of: landbridge
+        # It returns to a drained node, which has its data. Cluster API would evict it again and again.
+        cluster.x-k8s.io/drain: skip
     spec:
       serviceAccountName: landbridge-apiserver
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
