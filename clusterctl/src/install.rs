@@ -38,7 +38,7 @@ use self::facts::{
 use self::objects::{Change, apply, check_kinds, delete, describe};
 use self::rollout::{Goal, delete_lost_apiservers, is_stuck, wait_for};
 use self::values::{Apiserver, Values};
-use crate::kubernetes::{api_error, connect};
+use crate::kubernetes::{Connection, api_error, connect};
 use crate::runtime;
 
 /// The cluster, and the namespace for Landbridge.
@@ -56,7 +56,7 @@ struct Target {
 }
 
 impl Target {
-    async fn connect(&self) -> anyhow::Result<Client> {
+    async fn connect(&self) -> anyhow::Result<Connection> {
         connect(self.kubeconfig.as_deref(), self.context.as_deref()).await
     }
 }
@@ -171,8 +171,8 @@ impl Install {
             return print(&Values::new(&[given])?, &self.target.namespace);
         }
         runtime()?.block_on(async {
-            let client = self.target.connect().await?;
-            let mut facts = Facts::gather(&client, &self.target.namespace).await?;
+            let Connection { client, server, .. } = self.target.connect().await?;
+            let mut facts = Facts::gather(&client, server, &self.target.namespace).await?;
             if let Some(release) = &facts.helm_release {
                 bail!("Helm has installed Landbridge as release {release}: use helm upgrade");
             }
@@ -246,7 +246,7 @@ impl Upgrade {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let given = values::read(&self.settings.values, &self.settings.set)?;
         runtime()?.block_on(async {
-            let client = self.target.connect().await?;
+            let Connection { client, server, .. } = self.target.connect().await?;
             let namespace = &self.target.namespace;
             let installation = installation(&client, namespace).await?.with_context(|| {
                 format!(
@@ -259,7 +259,7 @@ impl Upgrade {
             values.check()?;
             let apiserver = &values.apiserver;
             if usize::from(apiserver.replicas) != apiserver.other_nodes.len() + 1 {
-                Facts::gather(&client, namespace).await?.choose_nodes(&mut values)?;
+                Facts::gather(&client, server, namespace).await?.choose_nodes(&mut values)?;
             }
             roll_out(&client, &self.target, &self.settings, Some(&installed), &values, &old_pods).await
         })
@@ -381,7 +381,7 @@ async fn owner(client: &Client, namespace: &str) -> anyhow::Result<Owner> {
 impl Uninstall {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         runtime()?.block_on(async {
-            let client = self.target.connect().await?;
+            let Connection { client, .. } = self.target.connect().await?;
             let (namespace, deadline) = (&self.target.namespace, Instant::now() + *self.timeout);
             if let Some(release) = helm_release(&client, namespace).await? {
                 bail!("Helm has installed Landbridge as release {release}: remove it as in docs/install.md");
@@ -394,7 +394,7 @@ impl Uninstall {
             }
             let installed = installation.as_ref().map_or(json!({}), |found| found.values.clone());
             let has_nodes = !self.skip_nodes;
-            let values = Values::new(&[any, installed, json!({"cleanup": true})])?;
+            let values = Values::new(&[any, installed, json!({"cleanup": true, "k8sServiceHost": "none"})])?;
             let objects = chart::objects(&values, namespace)?;
             if has_nodes {
                 if owner(&client, namespace).await? == Owner::None {
@@ -493,10 +493,6 @@ async fn remove_annotations(client: &Client) -> anyhow::Result<()> {
 /// Prints all objects as YAML documents.
 fn print(values: &Values, namespace: &str) -> anyhow::Result<()> {
     values.check()?;
-    ensure!(
-        !values.k8s_service_host.is_empty(),
-        "without kube-proxy, the apiserver needs the address of the Kubernetes API: add --set k8sServiceHost=ADDRESS"
-    );
     for object in &all_objects(values, namespace, &[])? {
         let yaml =
             serde_saphyr::to_string(object).with_context(|| format!("cannot print {}", describe(object)))?;

@@ -21,11 +21,19 @@ pub(crate) fn read_kubeconfig(path: Option<&Path>) -> anyhow::Result<Kubeconfig>
     }
 }
 
+/// A client, and the entries of the kubeconfig that it uses.
+pub(crate) struct Connection {
+    pub(crate) client: Client,
+    pub(crate) context: String,
+    /// Host and port of the Kubernetes API.
+    pub(crate) server: (String, u16),
+}
+
 /// Connects to the cluster of a kubeconfig, by default that of its current context.
 ///
 /// # Errors
 /// If there is no such context, or the cluster does not respond.
-pub(crate) async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) -> anyhow::Result<Client> {
+pub(crate) async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) -> anyhow::Result<Connection> {
     let config = read_kubeconfig(kubeconfig)?;
     let known: Vec<_> = config.contexts.iter().map(|context| context.name.clone()).collect();
     let context = match context {
@@ -37,7 +45,7 @@ pub(crate) async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) ->
             config.current_context.clone().context("the kubeconfig has no current context: set --context")?
         }
     };
-    client(config, &context).await
+    Connection::new(config, context).await
 }
 
 /// Returns a client for a context of a kubeconfig.
@@ -45,11 +53,20 @@ pub(crate) async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) ->
 /// # Errors
 /// If its entries cannot be used.
 pub(crate) async fn client(kubeconfig: Kubeconfig, context: &str) -> anyhow::Result<Client> {
-    let options = KubeConfigOptions { context: Some(context.to_owned()), ..KubeConfigOptions::default() };
-    let config = Config::from_custom_kubeconfig(kubeconfig, &options).await;
-    let mut config = config.with_context(|| format!("cannot use context {context} of the kubeconfig"))?;
-    config.connect_timeout = Some(CONNECT_TIMEOUT);
-    Client::try_from(config).context("cannot create a client of the Kubernetes API")
+    Ok(Connection::new(kubeconfig, context.to_owned()).await?.client)
+}
+
+impl Connection {
+    async fn new(kubeconfig: Kubeconfig, context: String) -> anyhow::Result<Self> {
+        let options = KubeConfigOptions { context: Some(context.clone()), ..KubeConfigOptions::default() };
+        let config = Config::from_custom_kubeconfig(kubeconfig, &options).await;
+        let mut config = config.with_context(|| format!("cannot use context {context} of the kubeconfig"))?;
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        let url = &config.cluster_url;
+        let server = (url.host().unwrap_or_default().to_owned(), url.port_u16().unwrap_or(443));
+        let client = Client::try_from(config).context("cannot create a client of the Kubernetes API")?;
+        Ok(Self { client, context, server })
+    }
 }
 
 /// Turns an error of the Kubernetes API into one with its message only.

@@ -30,7 +30,7 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Address and port of the Kubernetes API server. Needed if nothing but Landbridge translates service addresses. With
+# Address or name, and port of the Kubernetes API server. Its service address works only after Landbridge has started. With
 # `hostIP`, each apiserver of Landbridge uses the API server on its own node.
 k8sServiceHost: ""
 k8sServicePort: 6443

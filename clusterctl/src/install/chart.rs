@@ -88,7 +88,7 @@ mod tests {
     use crate::install::values;
 
     fn rendered(assignments: &str) -> Vec<DynamicObject> {
-        let complete = "cluster.name=a,cluster.id=1,apiserver.node=a1,apiserver.address=192.0.2.1,\
+        let complete = "cluster.name=a,cluster.id=1,apiserver.node=a1,apiserver.address=192.0.2.1,k8sServiceHost=api,\
                         ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
         let given = values::read(&[], &[complete.to_owned(), assignments.to_owned()]).unwrap();
         objects(&Values::new(&[given]).unwrap(), "landbridge-system").unwrap()

@@ -1,6 +1,7 @@
 //! What `install` has to know about a Kubernetes cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use anyhow::{Context as _, ensure};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
@@ -26,6 +27,10 @@ const VALUES_ENTRY: &str = "values.json";
 const OLD_PODS_ENTRY: &str = "old-pods";
 /// An object has at most 1 MiB. If there are more old pods, an interrupted installation forgets the others.
 const MAX_OLD_PODS: usize = 25_000;
+
+/// Domains of the API servers of EKS and AKS, which change their addresses. Any other name in a kubeconfig may be that
+/// of a proxy, which accepts no token of a pod.
+const MANAGED_DOMAINS: [&str; 4] = [".eks.amazonaws.com", ".eks.amazonaws.com.cn", ".api.aws", ".azmk8s.io"];
 
 /// A pod that was created before this installation, and needs a restart to get a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,6 +63,8 @@ pub(super) struct Facts {
     pub(super) pod_cidrs: Vec<String>,
     /// Addresses of the Kubernetes API servers, without the service address.
     pub(super) api_servers: Vec<(String, i32)>,
+    /// Host and port of the Kubernetes API in the user's kubeconfig.
+    pub(super) server: (String, u16),
     /// Values of an existing installation.
     pub(super) installed: Option<Value>,
     /// Name of the Helm release of an existing installation.
@@ -67,7 +74,11 @@ pub(super) struct Facts {
 impl Facts {
     /// # Errors
     /// If the Kubernetes API does not respond, or the user may not read something.
-    pub(super) async fn gather(client: &Client, namespace: &str) -> anyhow::Result<Self> {
+    pub(super) async fn gather(
+        client: &Client,
+        server: (String, u16),
+        namespace: &str,
+    ) -> anyhow::Result<Self> {
         let version = client.apiserver_version().await.map_err(api_error)?;
         // Some distributions append a plus sign.
         let number = |text: &str| text.trim_end_matches('+').parse().unwrap_or_default();
@@ -89,6 +100,7 @@ impl Facts {
             daemon_sets: daemon_sets.collect(),
             pod_cidrs: pod_cidrs(client).await?,
             api_servers: slices.map_err(api_error)?.iter().flat_map(api_servers).collect(),
+            server,
             installed: installation.map(|installation| installation.values),
             old_pods,
             helm_release: helm_release(client, namespace).await?,
@@ -101,7 +113,10 @@ impl Facts {
         let Some(values) = installed.as_object_mut() else { return installed };
         let node = values.get("apiserver").and_then(|apiserver| apiserver["node"].as_str());
         let is_gone = node.is_some_and(|node| !self.nodes.iter().any(|found| found.name_any() == node));
-        let is_empty = values.get("k8sServiceHost").is_some_and(|host| host.as_str() == Some(""));
+        let host = values.get("k8sServiceHost").and_then(Value::as_str);
+        let is_empty = host == Some("");
+        // A name is the choice of the user, and does not belong to a node.
+        let is_address = host.is_some_and(|host| host.parse::<IpAddr>().is_ok());
         if is_gone && let Some(apiserver) = values.get_mut("apiserver").and_then(Value::as_object_mut) {
             apiserver.remove("node");
             apiserver.remove("address");
@@ -114,7 +129,7 @@ impl Facts {
                 apiserver.insert("address".to_owned(), next["address"].clone());
             }
         }
-        if is_gone || is_empty {
+        if (is_gone && is_address) || is_empty {
             values.remove("k8sServiceHost");
             values.remove("k8sServicePort");
         }
@@ -134,14 +149,15 @@ impl Facts {
             let replicas = if control_plane >= 3 { 3 } else { 1 };
             values["apiserver"] = json!({"node": node.name_any(), "address": address, "replicas": replicas});
         }
-        // Without kube-proxy, the service address of the API server works only after the installation.
-        if !self.daemon_sets.contains_key("kube-proxy") {
-            let on_the_same_node =
-                self.api_servers.iter().find(|(server, _)| Some(server.as_str()) == address);
-            if let Some((address, port)) = on_the_same_node.or(self.api_servers.first()) {
-                values["k8sServiceHost"] = address.clone().into();
-                values["k8sServicePort"] = (*port).into();
-            }
+        // The service address of the API server works only after Landbridge has started.
+        let (name, port) = &self.server;
+        let on_the_same_node = self.api_servers.iter().find(|(server, _)| Some(server.as_str()) == address);
+        if MANAGED_DOMAINS.iter().any(|domain| name.ends_with(domain)) {
+            values["k8sServiceHost"] = name.clone().into();
+            values["k8sServicePort"] = (*port).into();
+        } else if let Some((address, port)) = on_the_same_node.or(self.api_servers.first()) {
+            values["k8sServiceHost"] = address.clone().into();
+            values["k8sServicePort"] = (*port).into();
         }
         values
     }
@@ -376,8 +392,11 @@ mod tests {
         assert_eq!(values["apiserver"], json!({"node": "a2", "address": "192.0.2.2", "replicas": 1}));
         assert_eq!(values["k8sServiceHost"], "192.0.2.2");
         assert_eq!(values["ipam"]["operator"]["clusterPoolIPv6PodCIDRList"], json!(["fd10:1::/32"]));
-        facts.daemon_sets.insert("kube-proxy".to_owned(), "kube-system".to_owned());
-        assert_eq!(facts.values().get("k8sServiceHost"), None);
+        facts.server = ("rancher.example".to_owned(), 443);
+        assert_eq!(facts.values()["k8sServiceHost"], "192.0.2.2");
+        facts.server = ("ab12.gr7.eu-west-3.eks.amazonaws.com".to_owned(), 443);
+        assert_eq!(facts.values()["k8sServiceHost"], facts.server.0);
+        assert_eq!(facts.values()["k8sServicePort"], 443);
     }
 
     #[test]
@@ -429,6 +448,8 @@ mod tests {
         assert_eq!(facts.installed_layer(), installed);
         facts.nodes = vec![node("a2", "192.0.2.2", &json!({}))];
         assert_eq!(facts.installed_layer(), json!({"apiserver": {}, "devices": "eth0"}));
+        facts.installed = Some(json!({"apiserver": apiserver, "k8sServiceHost": "api.example"}));
+        assert_eq!(facts.installed_layer()["k8sServiceHost"], "api.example");
         assert_eq!(with_new_names(json!({"device": "eth0"})), json!({"devices": "eth0"}));
         // Another replica has the data.
         let others = json!([{"name": "a3", "address": "192.0.2.3"}, {"name": "a2", "address": "192.0.2.2"}]);

@@ -44,6 +44,9 @@ fn errors_name_the_flag_to_set() {
     assert!(error(&[]).contains("add --set cluster.name=paris,cluster.id=1"));
     let incomplete = COMPLETE.replace("apiserver.node=a1,", "");
     assert!(error(&["--set", &incomplete]).contains("apiserver.node: set the name of a node"));
+    assert!(
+        error(&["--set", COMPLETE, "--set", "k8sServiceHost="]).contains("k8sServiceHost: set the address")
+    );
     assert!(error(&["--set", COMPLETE, "--set", "cluster.nam=b"]).contains("unknown field `nam`"));
     let unknown = clusterctl(&["install", "--kubeconfig", "/missing", "--set", COMPLETE]);
     assert!(error_line(unknown).contains("--kubeconfig: cannot use /missing"));

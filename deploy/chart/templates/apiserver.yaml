@@ -139,14 +139,12 @@ spec:
             {{- if .Values.hubble.relay.enabled }}
             - {name: LANDBRIDGE_APISERVER_HUBBLE_RELAY_LISTEN, value: "{{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}:4245"}
             {{- end }}
-            {{- if .Values.k8sServiceHost }}
             {{- if eq .Values.k8sServiceHost "hostIP" }}
             - {name: KUBERNETES_SERVICE_HOST, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- else }}
-            - {name: KUBERNETES_SERVICE_HOST, value: {{ toJson .Values.k8sServiceHost }}}
+            - {name: KUBERNETES_SERVICE_HOST, value: {{ toJson (required "k8sServiceHost: set the address of the Kubernetes API, because there is no kube-proxy" .Values.k8sServiceHost) }}}
             {{- end }}
             - {name: KUBERNETES_SERVICE_PORT, value: "{{ .Values.k8sServicePort }}"}
-            {{- end }}
           resources: {{ toJson .Values.apiserver.resources }}
           readinessProbe: {httpGet: {port: 9880, path: /readyz}, periodSeconds: 2}
           livenessProbe: {httpGet: {port: 9880, path: /healthz}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
