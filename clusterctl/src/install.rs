@@ -333,8 +333,15 @@ async fn roll_out(
         return print_line("nothing was changed (--dry-run)");
     }
     if settings.wait {
-        wait_for(client, namespace, Goal::Running, deadline).await?;
-        print_line(format_args!("{} all nodes are Ready", Mark::Good))?;
+        let lost = wait_for(client, namespace, Goal::Running, deadline).await?.join(", ");
+        if lost.is_empty() {
+            print_line(format_args!("{} all nodes are Ready", Mark::Good))?;
+        } else {
+            print_line(format_args!(
+                "{} all nodes are Ready, except those that do not respond: {lost}",
+                Mark::Warning
+            ))?;
+        }
     }
     Ok(())
 }

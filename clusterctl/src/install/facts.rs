@@ -13,7 +13,7 @@ use kube::{Api, Client, ResourceExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::rollout::is_ready;
+use super::rollout::{is_lost, is_ready, linux_nodes};
 use super::values::{Apiserver, ApiserverNode, Values};
 use crate::kubernetes::api_error;
 
@@ -83,7 +83,7 @@ impl Facts {
         // Some distributions append a plus sign.
         let number = |text: &str| text.trim_end_matches('+').parse().unwrap_or_default();
         let all = ListParams::default();
-        let nodes = Api::<Node>::all(client.clone()).list(&all).await.map_err(api_error)?.items;
+        let nodes = linux_nodes(client).await?;
         let daemon_sets = Api::<DaemonSet>::all(client.clone()).list(&all).await.map_err(api_error)?;
         let daemon_sets =
             daemon_sets.iter().map(|found| (found.name_any(), found.namespace().unwrap_or_default()));
@@ -143,7 +143,7 @@ impl Facts {
             "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": v4, "clusterPoolIPv6PodCIDRList": v6}},
         });
         let control_plane = self.nodes.iter().filter(|node| is_control_plane(node)).count();
-        let node = self.nodes.iter().find(|node| is_control_plane(node)).or(self.nodes.first());
+        let node = self.nodes.iter().min_by_key(|node| rank(node));
         let address = node.and_then(address);
         if let (Some(node), Some(address)) = (node, address) {
             let replicas = if control_plane >= 3 { 3 } else { 1 };
@@ -194,9 +194,8 @@ impl Facts {
         other_nodes
             .retain_mut(|other| other.name != *node && refresh(&other.name, &mut other.address).is_some());
         other_nodes.truncate(others);
-        let is_worker = |node: &&Node| !is_control_plane(node);
         let mut candidates: Vec<_> = self.nodes.iter().collect();
-        candidates.sort_by_key(is_worker);
+        candidates.sort_by_key(|node| rank(node));
         for candidate in candidates {
             let name = candidate.name_any();
             let is_taken = name == *node || other_nodes.iter().any(|other| other.name == name);
@@ -229,6 +228,12 @@ impl Facts {
 
 /// The value of `k8sServiceHost` for the API server on the same node.
 const HOST_IP: &str = "hostIP";
+
+/// Orders nodes for the apiserver, the best one first. A cordoned node is about to be stopped.
+fn rank(node: &Node) -> (bool, bool, bool) {
+    let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
+    (is_lost(node), is_cordoned, !is_control_plane(node))
+}
 
 fn is_control_plane(node: &Node) -> bool {
     node.labels().contains_key("node-role.kubernetes.io/control-plane")
@@ -397,6 +402,8 @@ mod tests {
         facts.server = ("ab12.gr7.eu-west-3.eks.amazonaws.com".to_owned(), 443);
         assert_eq!(facts.values()["k8sServiceHost"], facts.server.0);
         assert_eq!(facts.values()["k8sServicePort"], 443);
+        facts.nodes[1].spec.get_or_insert_default().unschedulable = Some(true);
+        assert_eq!(facts.values()["apiserver"]["node"], "a1");
     }
 
     #[test]

@@ -9,6 +9,7 @@ use kube::core::GroupVersionKind;
 use kube::{Api, Client, Error, ResourceExt};
 use tokio::time::sleep;
 
+use super::rollout::release_lost_pods;
 use crate::kubernetes::api_error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -38,6 +39,10 @@ pub(super) fn describe(object: &DynamicObject) -> String {
     let kind = object.types.as_ref().map(|types| types.kind.as_str()).unwrap_or_default();
     let namespace = object.namespace().map(|namespace| namespace + "/").unwrap_or_default();
     format!("{kind} {namespace}{}", object.name_any())
+}
+
+pub(super) fn is_kind(object: &DynamicObject, kind: &str) -> bool {
+    object.types.as_ref().is_some_and(|types| types.kind == kind)
 }
 
 fn api(client: &Client, object: &DynamicObject) -> anyhow::Result<Api<DynamicObject>> {
@@ -127,6 +132,11 @@ pub(super) async fn delete(
             );
         }
         sleep(POLL_INTERVAL).await;
+        if let Some(namespace) = object.namespace() {
+            release_lost_pods(client, &namespace).await?;
+        } else if is_kind(object, "Namespace") {
+            release_lost_pods(client, &name).await?;
+        }
     }
     Ok(true)
 }

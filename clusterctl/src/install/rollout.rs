@@ -15,6 +15,9 @@ use crate::kubernetes::api_error;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of pods in an error message.
 const SHOWN_PODS: usize = 5;
+pub(super) const NAME_LABEL: &str = "app.kubernetes.io/name";
+/// Selects all pods of Landbridge.
+const OWN_PODS: &str = "app.kubernetes.io/part-of=landbridge";
 
 /// What to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,14 +32,34 @@ pub(super) enum Goal {
 
 /// The objects that decide whether a goal is reached.
 struct Observed {
-    apiserver: Option<Deployment>,
-    /// Pods of the apiserver, also those that are still stopping.
-    apiserver_pods: usize,
-    agents: Option<DaemonSet>,
+    apiserver: Option<Box<Deployment>>,
+    /// Pods of Landbridge, also those that are still stopping.
+    pods: Vec<Pod>,
+    agents: Option<Box<DaemonSet>>,
     nodes: Vec<Node>,
 }
 
-/// Waits for a goal, and prints each step towards it.
+impl Observed {
+    async fn read(client: &Client, namespace: &str) -> anyhow::Result<Self> {
+        let deployments = Api::<Deployment>::namespaced(client.clone(), namespace);
+        let daemon_sets = Api::<DaemonSet>::namespaced(client.clone(), namespace);
+        Ok(Self {
+            apiserver: deployments.get_opt("landbridge-apiserver").await.map_err(api_error)?.map(Box::new),
+            agents: daemon_sets.get_opt("landbridge-agent").await.map_err(api_error)?.map(Box::new),
+            pods: own_pods(client, namespace).await?,
+            nodes: linux_nodes(client).await?,
+        })
+    }
+
+    /// Returns the pods of a program, either those on nodes that do not respond, or the others.
+    fn pods(&self, program: &str, on_lost_nodes: bool) -> Vec<&Pod> {
+        let is_of_program = |pod: &&Pod| pod.labels().get(NAME_LABEL).is_some_and(|name| name == program);
+        let pods = self.pods.iter().filter(is_of_program);
+        pods.filter(|pod| is_on_lost_node(pod, &self.nodes) == on_lost_nodes).collect()
+    }
+}
+
+/// Waits for a goal, and prints each step towards it. Leaves out nodes that do not respond, and returns their names.
 ///
 /// # Errors
 /// If it is not reached at the deadline, with the state of the pods that are not ready.
@@ -45,22 +68,20 @@ pub(super) async fn wait_for(
     namespace: &str,
     goal: Goal,
     deadline: Instant,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<String>> {
     let begin = Instant::now();
     let mut printed = None;
     loop {
-        let apiserver = Api::namespaced(client.clone(), namespace).get_opt("landbridge-apiserver").await;
-        let agents = Api::namespaced(client.clone(), namespace).get_opt("landbridge-agent").await;
-        let nodes = Api::<Node>::all(client.clone()).list(&ListParams::default()).await;
-        let apiserver_pods = ListParams::default().labels("app.kubernetes.io/name=landbridge-apiserver");
-        let apiserver_pods = Api::<Pod>::namespaced(client.clone(), namespace).list(&apiserver_pods).await;
-        let observed = Observed {
-            apiserver_pods: apiserver_pods.map_err(api_error)?.items.len(),
-            apiserver: apiserver.map_err(api_error)?,
-            agents: agents.map_err(api_error)?,
-            nodes: nodes.map_err(api_error)?.items,
-        };
-        let Some(missing) = missing(goal, &observed) else { return Ok(()) };
+        let observed = Box::pin(Observed::read(client, namespace)).await?;
+        let lost: Vec<_> =
+            observed.nodes.iter().filter(|node| is_lost(node)).map(ResourceExt::name_any).collect();
+        let Some(mut missing) = missing(goal, &observed) else { return Ok(lost) };
+        if goal == Goal::Running && !lost.is_empty() {
+            missing = format!(
+                "{missing}; these nodes do not respond, and count for maxUnavailable until you start or delete them: {}",
+                lost.join(", ")
+            );
+        }
         if printed.as_ref() != Some(&missing) {
             print_line(format_args!(
                 "{:>5.1} s  waiting: {}",
@@ -69,12 +90,9 @@ pub(super) async fn wait_for(
             ))?;
         }
         if Instant::now() >= deadline {
-            let pods = Api::<Pod>::namespaced(client.clone(), namespace).list(&ListParams::default()).await;
-            let reasons: Vec<_> =
-                pods.map_err(api_error)?.iter().filter_map(reason).take(SHOWN_PODS).collect();
+            let reasons: Vec<_> = observed.pods.iter().filter_map(reason).take(SHOWN_PODS).collect();
             let details = anyhow!(
-                "{missing}\n{}see the logs: kubectl logs --namespace {namespace} --selector \
-                 app.kubernetes.io/part-of=landbridge --prefix",
+                "{missing}\n{}see the logs: kubectl logs --namespace {namespace} --selector {OWN_PODS} --prefix",
                 reasons.concat()
             );
             return Err(details.context(crate::TimedOut));
@@ -82,6 +100,35 @@ pub(super) async fn wait_for(
         printed = Some(missing);
         sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn own_pods(client: &Client, namespace: &str) -> anyhow::Result<Vec<Pod>> {
+    let pods = Api::<Pod>::namespaced(client.clone(), namespace);
+    Ok(pods.list(&ListParams::default().labels(OWN_PODS)).await.map_err(api_error)?.items)
+}
+
+/// Lists the nodes, except those with another operating system, which get no agent.
+///
+/// # Errors
+/// If the Kubernetes API does not respond, or refuses the request.
+pub(super) async fn linux_nodes(client: &Client) -> anyhow::Result<Vec<Node>> {
+    let linux = ListParams::default().labels("kubernetes.io/os!=windows");
+    Ok(Api::<Node>::all(client.clone()).list(&linux).await.map_err(api_error)?.items)
+}
+
+/// Completes the deletion of pods on nodes that do not respond. Kubernetes would wait for these nodes.
+///
+/// # Errors
+/// If the Kubernetes API does not respond, or refuses the request.
+pub(super) async fn release_lost_pods(client: &Client, namespace: &str) -> anyhow::Result<()> {
+    let (pods, nodes) = (Api::<Pod>::namespaced(client.clone(), namespace), linux_nodes(client).await?);
+    for pod in own_pods(client, namespace).await? {
+        if pod.metadata.deletion_timestamp.is_some() && is_on_lost_node(&pod, &nodes) {
+            let at_once = DeleteParams::default().grace_period(0);
+            pods.delete_opt(&pod.name_any(), &at_once).await.map_err(api_error)?;
+        }
+    }
+    Ok(())
 }
 
 /// Whether Kubernetes cannot replace the apiservers: fewer than a majority run, and it waits for them.
@@ -125,7 +172,10 @@ pub(super) async fn delete_lost_apiservers(
 /// Returns what is missing to reach the goal.
 fn missing(goal: Goal, observed: &Observed) -> Option<String> {
     match goal {
-        Goal::ApiserverStopped => (observed.apiserver_pods > 0).then(|| "the apiserver stops".to_owned()),
+        Goal::ApiserverStopped => {
+            let is_running = !observed.pods("landbridge-apiserver", false).is_empty();
+            is_running.then(|| "the apiserver stops".to_owned())
+        }
         Goal::CleanedUp => agents_missing(observed, "everything is removed from"),
         Goal::Running => {
             let is_available = observed.apiserver.as_ref().is_some_and(|deployment| {
@@ -138,7 +188,7 @@ fn missing(goal: Goal, observed: &Observed) -> Option<String> {
             if !is_available {
                 return Some("the apiserver starts".to_owned());
             }
-            let not_ready = observed.nodes.iter().filter(|node| !is_ready(node));
+            let not_ready = observed.nodes.iter().filter(|node| !is_ready(node) && !is_lost(node));
             let not_ready: Vec<_> = not_ready.map(ResourceExt::name_any).collect();
             let nodes =
                 (!not_ready.is_empty()).then(|| format!("nodes are not Ready: {}", not_ready.join(", ")));
@@ -154,14 +204,33 @@ fn agents_missing(observed: &Observed, what: &str) -> Option<String> {
     if status.observed_generation != daemon_set.metadata.generation {
         return Some("Kubernetes replaces the agents".to_owned());
     }
-    let ready = status.updated_number_scheduled.unwrap_or(0).min(status.number_ready);
-    let all = status.desired_number_scheduled;
+    let lost = observed.pods("landbridge-agent", true);
+    // Kubernetes deletes a pod of an earlier version at once if it is not ready.
+    let updated_lost = lost.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()).count();
+    let count = |number: i32| usize::try_from(number).unwrap_or(0);
+    let updated = count(status.updated_number_scheduled.unwrap_or(0)).saturating_sub(updated_lost);
+    let ready = updated.min(count(status.number_ready));
+    let all = count(status.desired_number_scheduled).saturating_sub(lost.len());
     (ready < all).then(|| format!("{what} {ready} of {all} nodes"))
 }
 
 pub(super) fn is_ready(node: &Node) -> bool {
-    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_ref());
-    conditions.into_iter().flatten().any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    readiness(node) == Some("True")
+}
+
+/// Whether the kubelet of a node has stopped to report.
+pub(super) fn is_lost(node: &Node) -> bool {
+    readiness(node) == Some("Unknown")
+}
+
+fn readiness(node: &Node) -> Option<&str> {
+    let conditions = node.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == "Ready").map(|condition| condition.status.as_str())
+}
+
+fn is_on_lost_node(pod: &Pod, nodes: &[Node]) -> bool {
+    let name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
+    nodes.iter().any(|node| node.metadata.name.as_ref() == name && is_lost(node))
 }
 
 /// Explains why a pod is not ready.
@@ -194,6 +263,11 @@ mod tests {
 
     use super::*;
 
+    fn pod(program: &str, node: &str) -> Pod {
+        let pod = json!({"metadata": {"labels": {NAME_LABEL: program}}, "spec": {"containers": [], "nodeName": node}});
+        serde_json::from_value(pod).unwrap()
+    }
+
     fn observed(available: u32, agents: (u32, u32), is_ready: bool) -> Observed {
         let object = |status: Value| json!({"metadata": {"generation": 2}, "status": status});
         let apiserver =
@@ -206,10 +280,24 @@ mod tests {
         let node = json!({"metadata": {"name": "a1"}, "status": {"conditions": [{"type": "Ready", "status": ready}]}});
         Observed {
             apiserver: serde_json::from_value(apiserver).unwrap(),
-            apiserver_pods: 1,
+            pods: vec![pod("landbridge-apiserver", "a1")],
             agents: serde_json::from_value(agents).unwrap(),
             nodes: vec![serde_json::from_value(node).unwrap()],
         }
+    }
+
+    #[test]
+    fn nodes_that_do_not_respond_are_left_out() {
+        let lost = json!({"metadata": {"name": "a2"}, "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
+        let mut observed = observed(1, (1, 2), true);
+        observed.nodes.push(serde_json::from_value(lost).unwrap());
+        observed.pods = vec![pod("landbridge-agent", "a2"), pod("landbridge-apiserver", "a2")];
+        for goal in [Goal::Running, Goal::ApiserverStopped, Goal::CleanedUp] {
+            assert_eq!(missing(goal, &observed), None, "{goal:?}");
+        }
+        // Only the lost node has the new version.
+        observed.agents.as_mut().unwrap().status.as_mut().unwrap().updated_number_scheduled = Some(1);
+        assert_eq!(missing(Goal::Running, &observed).as_deref(), Some("agents are ready on 0 of 1 nodes"));
     }
 
     #[test]
