@@ -4,7 +4,10 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use kube::api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PropagationPolicy};
+use k8s_openapi::api::core::v1::Namespace;
+use kube::api::{
+    ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PostParams, PropagationPolicy,
+};
 use kube::core::GroupVersionKind;
 use kube::{Api, Client, Error, ResourceExt};
 use tokio::time::sleep;
@@ -136,7 +139,52 @@ pub(super) async fn delete(
             release_lost_pods(client, &namespace).await?;
         } else if is_kind(object, "Namespace") {
             release_lost_pods(client, &name).await?;
+            release_namespace(client, &name).await?;
         }
     }
     Ok(true)
+}
+
+/// Completes the deletion of an empty namespace that waits for an API such as that of metrics-server.
+///
+/// The pods of such an API have no network without Landbridge, and Landbridge cannot be installed again while its
+/// namespace is being deleted.
+async fn release_namespace(client: &Client, name: &str) -> anyhow::Result<()> {
+    let namespaces = Api::<Namespace>::all(client.clone());
+    let found = namespaces.get_opt(name).await.map_err(api_error)?;
+    let Some(mut namespace) = found.filter(waits_for_discovery_only) else { return Ok(()) };
+    let finalizers = namespace.spec.get_or_insert_default().finalizers.get_or_insert_default();
+    finalizers.retain(|finalizer| finalizer != "kubernetes");
+    match namespaces.replace_subresource("finalize", name, &PostParams::default(), &namespace).await {
+        // It is gone, or has changed meanwhile.
+        Err(Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
+        outcome => outcome.map(drop).map_err(api_error),
+    }
+}
+
+fn waits_for_discovery_only(namespace: &Namespace) -> bool {
+    let conditions = namespace.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let reasons = conditions.filter(|condition| condition.status != "False");
+    reasons.map(|condition| condition.type_.as_str()).eq(["NamespaceDeletionDiscoveryFailure"])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_an_empty_namespace_is_released() {
+        let is_released = |discovery: &str, content: &str| {
+            let conditions = json!([
+                {"type": "NamespaceDeletionDiscoveryFailure", "status": discovery},
+                {"type": "NamespaceContentRemaining", "status": content},
+            ]);
+            let namespace = json!({"metadata": {}, "status": {"conditions": conditions}});
+            waits_for_discovery_only(&serde_json::from_value(namespace).unwrap())
+        };
+        assert!(is_released("True", "False"));
+        assert!(!is_released("True", "True") && !is_released("False", "False"));
+    }
 }
