@@ -4,7 +4,6 @@
 //! facts of the cluster ─┐
 //! installed values ─────┼─► values ─► preflight ─► objects of the chart ─► apply ─► wait
 //! --values, --set ──────┘
-//! uninstall: stop the apiserver ─► agents clean up their nodes ─► delete all objects
 //! ```
 //!
 //! Each step can be repeated. After an interruption, the same command finishes the work.
@@ -15,6 +14,7 @@ mod objects;
 mod preflight;
 mod rollout;
 mod template;
+mod uninstall;
 mod values;
 
 use std::collections::BTreeMap;
@@ -24,19 +24,17 @@ use std::time::Instant;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Secret};
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use kube::api::{DeleteParams, DynamicObject};
 use kube::{Api, Client, ResourceExt};
 use landbridge_output::{Mark, print_line};
 use serde_json::{Value, json};
 
 use self::chart::MANAGED_BY;
-use self::facts::{
-    Facts, OldPod, POD_CIDRS_ANNOTATION, VALUES, helm_release, installation, installation_data, old_pods,
-};
+use self::facts::{Facts, OldPod, VALUES, installation, installation_data, old_pods};
 use self::objects::{Change, apply, check_kinds, delete, describe};
 use self::rollout::{Goal, delete_lost_apiservers, is_stuck, wait_for};
+pub(crate) use self::uninstall::Uninstall;
 use self::values::{Apiserver, Values};
 use crate::kubernetes::{Connection, api_error, connect};
 use crate::runtime;
@@ -139,26 +137,6 @@ pub(crate) struct Upgrade {
     target: Target,
     #[command(flatten)]
     settings: Settings,
-}
-
-/// Remove Landbridge from a Kubernetes cluster, with everything on its nodes
-///
-/// Pods lose their network: install another one, and restart them.
-#[derive(Args, Debug)]
-#[command(after_help = "\
-Example:
-  clusterctl uninstall --context paris")]
-pub(crate) struct Uninstall {
-    #[command(flatten)]
-    target: Target,
-    /// Remove only the Kubernetes objects of Landbridge, for example if nodes cannot load its image
-    ///
-    /// BPF programs, interfaces, routes and files stay. `landbridge-agent cleanup` (Debian package) removes them.
-    #[arg(long)]
-    skip_nodes: bool,
-    /// Longest time for the removal. Afterwards, run the command again to continue
-    #[arg(long, value_name = "TIME", default_value = "5m")]
-    timeout: humantime::Duration,
 }
 
 impl Install {
@@ -385,114 +363,11 @@ async fn owner(client: &Client, namespace: &str) -> anyhow::Result<Owner> {
     })
 }
 
-impl Uninstall {
-    pub(crate) fn run(self) -> anyhow::Result<()> {
-        runtime()?.block_on(async {
-            let Connection { client, .. } = self.target.connect().await?;
-            let (namespace, deadline) = (&self.target.namespace, Instant::now() + *self.timeout);
-            if let Some(release) = helm_release(&client, namespace).await? {
-                bail!("Helm has installed Landbridge as release {release}: remove it as in docs/install.md");
-            }
-            // An interrupted installation may lack values that the cleanup does not use.
-            let any = json!({"cluster": {"name": "none"}, "apiserver": {"node": "none", "address": "none"}});
-            let installation = installation(&client, namespace).await?;
-            if installation.is_none() && !has_remains(&client, namespace, deadline).await? {
-                return print_line(format_args!("{} Landbridge is not installed", Mark::Good));
-            }
-            let installed = installation.as_ref().map_or(json!({}), |found| found.values.clone());
-            let has_nodes = !self.skip_nodes;
-            let values = Values::new(&[any, installed, json!({"cleanup": true, "k8sServiceHost": "none"})])?;
-            let objects = chart::objects(&values, namespace)?;
-            if has_nodes {
-                if owner(&client, namespace).await? == Owner::None {
-                    apply(&client, &chart::prerequisites(namespace)?[0], false).await?;
-                }
-                if let Some(installation) = &installation {
-                    // From now on, all pods need a restart, also if the next command is an installation.
-                    let before = Values::new(std::slice::from_ref(&installation.values))?;
-                    let config_map = values_object(&before, namespace, &old_pods(&client, None).await?)?;
-                    apply(&client, &config_map, false).await?;
-                }
-                // The agents need their service account, and the apiserver stops before its data is deleted.
-                let (agents, others): (Vec<_>, Vec<_>) =
-                    objects.iter().partition(|object| describe(object).starts_with("DaemonSet"));
-                for object in others {
-                    apply(&client, object, false).await?;
-                }
-                wait_for(&client, namespace, Goal::ApiserverStopped, deadline).await?;
-                // Without it, a later installation knows that the pods have no network any more.
-                remove_annotations(&client).await?;
-                for object in agents {
-                    apply(&client, object, false).await?;
-                }
-                let cleaned_up = wait_for(&client, namespace, Goal::CleanedUp, deadline).await;
-                cleaned_up
-                    .context("some nodes are not cleaned up; run the command again, or add --skip-nodes")?;
-            } else {
-                remove_annotations(&client).await?;
-            }
-            let mut all = all_objects(&values, namespace, &[])?;
-            if owner(&client, namespace).await? == Owner::User {
-                all.remove(0);
-                delete_copies(&client, namespace).await?;
-            }
-            for object in all.iter().rev() {
-                if delete(&client, object, deadline).await? {
-                    print_line(format_args!("deleted  {}", describe(object)))?;
-                }
-            }
-            let nodes = if self.skip_nodes { ", but not from its nodes" } else { " and its nodes" };
-            print_line(format_args!("{} Landbridge is removed from the cluster{nodes}", Mark::Good))
-        })
-    }
-}
-
-/// Whether there is something to uninstall although the values of the installation are gone: somebody deleted the
-/// namespace, or `install` was interrupted at its start.
-async fn has_remains(client: &Client, namespace: &str, deadline: Instant) -> anyhow::Result<bool> {
-    let agents = ListParams::default().fields("metadata.name=landbridge-agent");
-    let agents = Api::<DaemonSet>::all(client.clone()).list(&agents).await.map_err(api_error)?;
-    let others = agents.iter().filter_map(ResourceExt::namespace).find(|other| other != namespace);
-    if let Some(other) = others {
-        bail!("Landbridge is in namespace {other}: add --namespace {other}");
-    }
-    let prerequisites = chart::prerequisites(namespace)?;
+/// Waits until the namespace is gone, if it is being deleted. Until then, Kubernetes creates nothing in it.
+async fn finish_deletion(client: &Client, namespace: &str, deadline: Instant) -> anyhow::Result<()> {
     let found = Api::<Namespace>::all(client.clone()).get_opt(namespace).await.map_err(api_error)?;
     if found.is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
-        delete(client, &prerequisites[0], deadline).await?;
-    }
-    let crds = Api::<CustomResourceDefinition>::all(client.clone());
-    let names = prerequisites[1..].iter().map(ResourceExt::name_any);
-    for name in names {
-        if crds.get_metadata_opt(&name).await.map_err(api_error)?.is_some() {
-            return Ok(true);
-        }
-    }
-    Ok(owner(client, namespace).await? == Owner::Clusterctl)
-}
-
-/// Deletes what the apiserver has written to a namespace that stays.
-async fn delete_copies(client: &Client, namespace: &str) -> anyhow::Result<()> {
-    let config_maps = Api::<ConfigMap>::namespaced(client.clone(), namespace);
-    let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
-    let params = DeleteParams::default();
-    let copies = ListParams::default().labels("landbridge.io/backup");
-    config_maps.delete_collection(&params, &copies).await.map_err(api_error)?;
-    config_maps.delete_opt("landbridge-ca-certificate", &params).await.map_err(api_error)?;
-    for name in ["landbridge-ca", "landbridge-peer-keys"] {
-        secrets.delete_opt(name, &params).await.map_err(api_error)?;
-    }
-    Ok(())
-}
-
-/// Removes the ranges of pod addresses from all nodes.
-async fn remove_annotations(client: &Client) -> anyhow::Result<()> {
-    let nodes = Api::<Node>::all(client.clone());
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {POD_CIDRS_ANNOTATION: null}}}));
-    for node in nodes.list(&ListParams::default()).await.map_err(api_error)? {
-        if node.annotations().contains_key(POD_CIDRS_ANNOTATION) {
-            nodes.patch(&node.name_any(), &PatchParams::default(), &patch).await.map_err(api_error)?;
-        }
+        delete(client, &chart::prerequisites(namespace)?[0], deadline).await?;
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ mod cells;
 mod certs;
 mod check;
 mod completion;
+mod confirmation;
 mod connect;
 mod contexts;
 mod disconnect;

@@ -6,11 +6,10 @@
 //! ```
 
 use std::future::pending;
-use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use clap::Args;
 use k8s_openapi::jiff::Timestamp;
 use landbridge_agent_api::load::RunRequest;
@@ -491,15 +490,5 @@ fn clusters(names: &[String]) -> String {
 
 /// Asks the user. Without a terminal, the answer is no.
 fn is_confirmed() -> anyhow::Result<bool> {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Ok(false);
-    }
-    let mut stderr = io::stderr().lock();
-    stderr.write_all(b"These are not the clusters of `demo up`. Start the drill? [y/N] ")?;
-    stderr.flush()?;
-    let mut answer = String::new();
-    if io::stdin().read_line(&mut answer)? == 0 {
-        bail!("no answer");
-    }
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    Ok(crate::confirmation::ask("These are not the clusters of `demo up`. Start the drill?")? == Some(true))
 }

@@ -110,6 +110,12 @@ async fn patch(
     api.patch(&object.name_any(), &params, &Patch::Apply(object)).await
 }
 
+/// # Errors
+/// If Kubernetes refuses the request.
+pub(super) async fn exists(client: &Client, object: &DynamicObject) -> anyhow::Result<bool> {
+    Ok(api(client, object)?.get_metadata_opt(&object.name_any()).await.map_err(api_error)?.is_some())
+}
+
 /// Deletes an object and what belongs to it, and waits until it is gone. Returns whether it existed.
 ///
 /// # Errors
