@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! facts of the cluster ─┐
-//! installed values ─────┼─► values ─► preflight ─► objects of the chart ─► apply ─► wait
+//! installed values ─────┼─► values ─► preflight ─► objects of the chart ─► node checks ─► apply ─► wait
 //! --values, --set ──────┘
 //! ```
 //!
@@ -10,6 +10,7 @@
 
 mod chart;
 mod facts;
+mod node_checks;
 mod objects;
 mod preflight;
 mod rollout;
@@ -21,21 +22,21 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use clap::Args;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::{DeleteParams, DynamicObject};
 use kube::{Api, Client, ResourceExt};
-use landbridge_output::{Mark, print_line};
+use landbridge_output::{Mark, escaped, print_line};
 use serde_json::{Value, json};
 
 use self::chart::MANAGED_BY;
-use self::facts::{Facts, OldPod, VALUES, installation, installation_data, old_pods};
-use self::objects::{Change, apply, check_kinds, delete, describe};
+use self::facts::{Facts, OldPod, VALUES, installation_data};
+use self::objects::{Change, apply, check_kinds, delete, describe, is_kind};
 use self::rollout::{Goal, delete_lost_apiservers, is_stuck, wait_for};
 pub(crate) use self::uninstall::Uninstall;
-use self::values::{Apiserver, Values};
+use self::values::Values;
 use crate::kubernetes::{Connection, api_error, connect};
 use crate::runtime;
 
@@ -76,7 +77,10 @@ struct Settings {
     /// Wait until the agents run and Kubernetes reports all nodes as Ready
     #[arg(long)]
     wait: bool,
-    /// Longest time for --wait. Afterwards, Kubernetes continues without clusterctl
+    /// Continue even if the checks find problems, and start no pods for checks
+    #[arg(long)]
+    ignore_problems: bool,
+    /// Longest time for the checks and for --wait. Afterwards, Kubernetes continues without clusterctl
     #[arg(long, value_name = "TIME", default_value = "5m")]
     timeout: humantime::Duration,
 }
@@ -87,12 +91,12 @@ struct Settings {
 /// installation.
 ///
 /// Before it changes anything, the command looks for other networks for pods, kube-proxy, versions of
-/// Kubernetes and Linux that are too old, and nodes with addresses in the range for pods.
+/// Kubernetes and Linux that are too old, and nodes with addresses in the range for pods. Then a short-lived
+/// pod on each node checks the image, the kernel, and that no other network has left something in the way.
 ///
 /// Afterwards, `clusterctl status` and `clusterctl connect` find the cluster by its context in the kubeconfig.
 #[derive(Args, Debug)]
 #[command(after_help = INSTALL_EXAMPLES)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct Install {
     #[command(flatten)]
     target: Target,
@@ -104,9 +108,6 @@ pub(crate) struct Install {
     /// Print all values of the Helm chart, with their meaning and defaults
     #[arg(long, exclusive = true)]
     show_values: bool,
-    /// Install even if the checks find problems
-    #[arg(long)]
-    ignore_problems: bool,
     /// Delete kube-proxy, aws-node and kindnet first, and restart the pods of the old network afterwards
     ///
     /// It restarts all of them at once. Other networks need steps on the nodes, which the checks explain.
@@ -128,6 +129,8 @@ Examples:
 /// Change the version or the values of Landbridge on a Kubernetes cluster
 ///
 /// The cluster gets the version of this program. Values that are not given stay as they are.
+///
+/// It has the same checks as `install`. All nodes load a new image before any agent restarts.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -144,45 +147,94 @@ impl Install {
         if self.show_values {
             return print_line(values::DEFAULTS.trim_end());
         }
-        let given = values::read(&self.settings.values, &self.settings.set)?;
         if self.print {
+            let given = values::read(&self.settings.values, &self.settings.set)?;
             return print(&Values::new(&[given])?, &self.target.namespace);
         }
-        runtime()?.block_on(async {
-            let Connection { client, server, .. } = self.target.connect().await?;
-            let mut facts = Facts::gather(&client, server, &self.target.namespace).await?;
-            if let Some(release) = &facts.helm_release {
-                bail!("Helm has installed Landbridge as release {release}: use helm upgrade");
-            }
-            let others = if self.remove_others { preflight::removable(&facts) } else { Vec::new() };
-            for (_, name) in &others {
-                facts.daemon_sets.remove(name);
-            }
-            let layers = [facts.values(), facts.installed_layer(), given];
-            let mut values = Values::new(&layers)?;
-            values.check()?;
-            facts.choose_nodes(&mut values)?;
-            let problems = preflight::problems(&facts, &values);
-            for problem in &problems {
-                print_line(format_args!("{} {problem}", Mark::Bad))?;
-            }
-            ensure!(
-                problems.is_empty() || self.ignore_problems,
-                "nothing was changed; remove what is in the way, or add --ignore-problems"
-            );
-            for (namespace, name) in &others {
-                let daemon_sets = Api::<DaemonSet>::namespaced(client.clone(), namespace);
-                daemon_sets.delete_opt(name, &DeleteParams::default()).await.map_err(api_error)?;
-                print_line(format_args!("deleted    DaemonSet {namespace}/{name}"))?;
-            }
-            let (installed, old_pods) = (facts.installed.as_ref(), &facts.old_pods);
-            roll_out(&client, &self.target, &self.settings, installed, &values, old_pods).await?;
-            if !self.settings.dry_run && !facts.old_pods.is_empty() {
-                replace_pods(&client, &facts.old_pods, self.remove_others).await?;
-            }
-            Ok(())
-        })
+        let mode = if self.remove_others { Mode::Replace } else { Mode::Install };
+        runtime()?.block_on(deploy(&self.target, &self.settings, mode))
     }
+}
+
+impl Upgrade {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
+        runtime()?.block_on(deploy(&self.target, &self.settings, Mode::Upgrade))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Install,
+    /// Installs, and removes other networks.
+    Replace,
+    Upgrade,
+}
+
+async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Result<()> {
+    let given = values::read(&settings.values, &settings.set)?;
+    let Connection { client, server, .. } = target.connect().await?;
+    let (namespace, deadline) = (&target.namespace, Instant::now() + *settings.timeout);
+    let mut facts = Facts::gather(&client, server, namespace).await?;
+    preflight::check_installed(&facts, namespace, settings.ignore_problems)?;
+    ensure!(
+        mode != Mode::Upgrade || facts.installed.is_some(),
+        "clusterctl has not installed Landbridge in namespace {namespace}: use clusterctl install"
+    );
+    let others = if mode == Mode::Replace { preflight::removable(&facts) } else { Vec::new() };
+    for (_, name) in &others {
+        facts.daemon_sets.remove(name);
+    }
+    let mut values = Values::new(&[facts.values(), facts.installed_layer(), given])?;
+    values.check()?;
+    facts.choose_nodes(&mut values)?;
+    if let Some(installed) = &facts.installed {
+        values.check_change(installed)?;
+    }
+    let refuse = |problems: &[String]| {
+        for problem in problems {
+            print_line(format_args!("{} {}", Mark::Bad, escaped(problem)))?;
+        }
+        ensure!(
+            problems.is_empty() || settings.ignore_problems,
+            "nothing was changed; remove what is in the way, or add --ignore-problems"
+        );
+        anyhow::Ok(())
+    };
+    let problems = if mode == Mode::Upgrade { preflight::new_problems } else { preflight::problems };
+    refuse(&problems(&facts, &values))?;
+
+    let mut objects = all_objects(&values, namespace, &facts.old_pods)?;
+    check_kinds(&client, &objects).await?;
+    if !settings.dry_run {
+        finish_deletion(&client, namespace, deadline).await?;
+    }
+    if owner(&client, namespace).await? == Owner::User {
+        objects[0].labels_mut().remove(MANAGED_BY.0);
+    }
+    if !settings.dry_run && !settings.ignore_problems {
+        refuse(&node_checks::problems(&client, &facts, &objects, deadline).await?)?;
+    }
+    let rollout = Rollout { client: &client, namespace, dry_run: settings.dry_run, deadline };
+    rollout.apply(&objects, values.apiserver.replicas, &others).await?;
+    rollout.delete_former(&objects, facts.installed.as_ref()).await?;
+    if settings.dry_run {
+        return print_line("nothing was changed (--dry-run)");
+    }
+    if settings.wait {
+        let lost = wait_for(&client, namespace, Goal::Running, deadline).await?.join(", ");
+        if lost.is_empty() {
+            print_line(format_args!("{} all nodes are Ready", Mark::Good))?;
+        } else {
+            print_line(format_args!(
+                "{} all nodes are Ready, except those that do not respond: {lost}",
+                Mark::Warning
+            ))?;
+        }
+    }
+    if facts.old_pods.is_empty() {
+        return Ok(());
+    }
+    replace_pods(&client, &facts.old_pods, mode == Mode::Replace).await
 }
 
 /// Deletes pods that have their address from another network, or says how to do it. Their controllers create new
@@ -220,108 +272,66 @@ async fn replace_pods(client: &Client, pods: &[OldPod], delete: bool) -> anyhow:
     Ok(())
 }
 
-impl Upgrade {
-    pub(crate) fn run(self) -> anyhow::Result<()> {
-        let given = values::read(&self.settings.values, &self.settings.set)?;
-        runtime()?.block_on(async {
-            let Connection { client, server, .. } = self.target.connect().await?;
-            let namespace = &self.target.namespace;
-            let installation = installation(&client, namespace).await?.with_context(|| {
-                format!(
-                    "clusterctl has not installed Landbridge in namespace {namespace}: use clusterctl install"
-                )
-            })?;
-            let old_pods = old_pods(&client, Some(&installation)).await?;
-            let installed = installation.values;
-            let mut values = Values::new(&[installed.clone(), given])?;
-            values.check()?;
-            let apiserver = &values.apiserver;
-            if usize::from(apiserver.replicas) != apiserver.other_nodes.len() + 1 {
-                Facts::gather(&client, server, namespace).await?.choose_nodes(&mut values)?;
-            }
-            roll_out(&client, &self.target, &self.settings, Some(&installed), &values, &old_pods).await
-        })
-    }
+/// Changes the objects of an installation.
+struct Rollout<'a> {
+    client: &'a Client,
+    namespace: &'a str,
+    dry_run: bool,
+    deadline: Instant,
 }
 
-/// Applies all objects, and waits if the user wants that.
-async fn roll_out(
-    client: &Client,
-    target: &Target,
-    settings: &Settings,
-    installed: Option<&Value>,
-    values: &Values,
-    old_pods: &[OldPod],
-) -> anyhow::Result<()> {
-    let namespace = &target.namespace;
-    let new = serde_json::to_value(values)?;
-    if let Some(installed) = installed {
-        for value in ["/cluster/name", "/cluster/id", "/clustermesh/maxConnectedClusters"] {
-            let (before, after) = (installed.pointer(value), new.pointer(value));
-            let name = value.trim_start_matches('/').replace('/', ".");
-            let (before, after) = (before.unwrap_or(&Value::Null), after.unwrap_or(&Value::Null));
-            ensure!(
-                before.is_null() || before == after,
-                "{name} is {before} and cannot become {after}, because identities and certificates depend on it: \
-                 uninstall Landbridge first"
-            );
+impl Rollout<'_> {
+    /// Applies all objects. Deletes the `DaemonSet`s of `others` as late as possible, when only the agents are missing.
+    async fn apply(
+        &self,
+        objects: &[DynamicObject],
+        replicas: u8,
+        others: &[(String, String)],
+    ) -> anyhow::Result<()> {
+        let Self { client, namespace, dry_run, deadline } = *self;
+        if !dry_run {
+            delete_lost_apiservers(client, namespace, false).await?;
         }
-    }
-    let before =
-        installed.and_then(|installed| installed.pointer("/apiserver/replicas")?.as_u64()).unwrap_or(1);
-    let Apiserver { replicas, force_new_cluster, .. } = &values.apiserver;
-    ensure!(
-        u64::from(*replicas) >= before || *force_new_cluster,
-        "apiserver.replicas is {before} and cannot become {replicas} while the store needs a majority: add \
-         --set apiserver.forceNewCluster=true, and set it to false afterwards"
-    );
-    let deadline = Instant::now() + *settings.timeout;
-    let mut objects = all_objects(values, namespace, old_pods)?;
-    check_kinds(client, &objects).await?;
-    if owner(client, namespace).await? == Owner::User {
-        objects[0].labels_mut().remove(MANAGED_BY.0);
-    }
-    if !settings.dry_run {
-        delete_lost_apiservers(client, namespace, false).await?;
-    }
-    for object in &objects {
-        if !settings.dry_run
-            && *replicas > 1
-            && describe(object).starts_with("Deployment")
-            && is_stuck(client, namespace).await?
-            && apply(client, object, true).await? == Change::Changed
-        {
-            delete_lost_apiservers(client, namespace, true).await?;
-            // The data stay on the nodes.
-            delete(client, object, deadline).await?;
+        for object in objects {
+            if !dry_run
+                && replicas > 1
+                && is_kind(object, "Deployment")
+                && is_stuck(client, namespace).await?
+                && apply(client, object, true).await? == Change::Changed
+            {
+                delete_lost_apiservers(client, namespace, true).await?;
+                // The data stay on the nodes.
+                delete(client, object, deadline).await?;
+            }
+            for (namespace, name) in others.iter().filter(|_| is_kind(object, "DaemonSet")) {
+                let daemon_sets = Api::<DaemonSet>::namespaced(client.clone(), namespace);
+                daemon_sets.delete_opt(name, &DeleteParams::default()).await.map_err(api_error)?;
+                print_line(format_args!("deleted    DaemonSet {namespace}/{name}"))?;
+            }
+            let change = apply(client, object, dry_run).await?;
+            print_line(format_args!("{change:<9}  {}", describe(object)))?;
         }
-        let change = apply(client, object, settings.dry_run).await?;
-        print_line(format_args!("{change:<9}  {}", describe(object)))?;
+        Ok(())
     }
-    let is_current = |object: &DynamicObject| objects.iter().any(|new| describe(new) == describe(object));
-    // Those of an interrupted installation may be incomplete.
-    let former = installed.and_then(|installed| Values::new(std::slice::from_ref(installed)).ok());
-    let former = former.and_then(|former| chart::objects(&former, namespace).ok()).unwrap_or_default();
-    for object in former.iter().filter(|object| !is_current(object)) {
-        if settings.dry_run || delete(client, object, deadline).await? {
-            print_line(format_args!("deleted    {}", describe(object)))?;
+
+    /// Deletes the objects that only the `installed` values have.
+    async fn delete_former(
+        &self,
+        objects: &[DynamicObject],
+        installed: Option<&Value>,
+    ) -> anyhow::Result<()> {
+        let is_current = |object: &DynamicObject| objects.iter().any(|new| describe(new) == describe(object));
+        // Those of an interrupted installation may be incomplete.
+        let former = installed.and_then(|installed| Values::new(std::slice::from_ref(installed)).ok());
+        let former =
+            former.and_then(|former| chart::objects(&former, self.namespace).ok()).unwrap_or_default();
+        for object in former.iter().filter(|object| !is_current(object)) {
+            if self.dry_run || delete(self.client, object, self.deadline).await? {
+                print_line(format_args!("deleted    {}", describe(object)))?;
+            }
         }
+        Ok(())
     }
-    if settings.dry_run {
-        return print_line("nothing was changed (--dry-run)");
-    }
-    if settings.wait {
-        let lost = wait_for(client, namespace, Goal::Running, deadline).await?.join(", ");
-        if lost.is_empty() {
-            print_line(format_args!("{} all nodes are Ready", Mark::Good))?;
-        } else {
-            print_line(format_args!(
-                "{} all nodes are Ready, except those that do not respond: {lost}",
-                Mark::Warning
-            ))?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns all objects of an installation. The first one is its namespace.

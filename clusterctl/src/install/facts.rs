@@ -19,10 +19,14 @@ use crate::kubernetes::api_error;
 
 /// Ranges of pod addresses that the apiserver has assigned to a node.
 pub(super) const POD_CIDRS_ANNOTATION: &str = "landbridge.io/pod-cidrs";
+/// The `DaemonSet` of the agents.
+pub(super) const AGENTS: &str = "landbridge-agent";
 /// The `ConfigMap` with the values of the installation.
 pub(super) const VALUES: &str = "landbridge-values";
 /// Its entry with the values, as JSON.
 const VALUES_ENTRY: &str = "values.json";
+/// Its entry with the version of `clusterctl` that wrote it.
+const VERSION_ENTRY: &str = "version";
 /// Its entry with the UIDs of old pods, one in each line.
 const OLD_PODS_ENTRY: &str = "old-pods";
 /// An object has at most 1 MiB. If there are more old pods, an interrupted installation forgets the others.
@@ -47,6 +51,7 @@ pub(super) struct OldPod {
 #[derive(Clone, Debug)]
 pub(super) struct Installation {
     pub(super) values: Value,
+    version: Option<String>,
     /// Also those that do not exist any more.
     old_pods: BTreeSet<String>,
 }
@@ -67,6 +72,9 @@ pub(super) struct Facts {
     pub(super) server: (String, u16),
     /// Values of an existing installation.
     pub(super) installed: Option<Value>,
+    pub(super) installed_version: Option<String>,
+    /// The image of the agents of an existing installation.
+    pub(super) installed_image: Option<String>,
     /// Name of the Helm release of an existing installation.
     pub(super) helm_release: Option<String>,
 }
@@ -85,6 +93,10 @@ impl Facts {
         let all = ListParams::default();
         let nodes = linux_nodes(client).await?;
         let daemon_sets = Api::<DaemonSet>::all(client.clone()).list(&all).await.map_err(api_error)?;
+        let agents = daemon_sets.iter().find(|found| found.name_any() == AGENTS);
+        let installed_image = agents.and_then(|agents| {
+            agents.spec.as_ref()?.template.spec.as_ref()?.containers.first()?.image.clone()
+        });
         let daemon_sets =
             daemon_sets.iter().map(|found| (found.name_any(), found.namespace().unwrap_or_default()));
         let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default");
@@ -101,6 +113,8 @@ impl Facts {
             pod_cidrs: pod_cidrs(client).await?,
             api_servers: slices.map_err(api_error)?.iter().flat_map(api_servers).collect(),
             server,
+            installed_version: installation.as_ref().and_then(|installation| installation.version.clone()),
+            installed_image,
             installed: installation.map(|installation| installation.values),
             old_pods,
             helm_release: helm_release(client, namespace).await?,
@@ -273,7 +287,8 @@ pub(super) async fn installation(client: &Client, namespace: &str) -> anyhow::Re
         || format!("ConfigMap {namespace}/{VALUES} is damaged: delete it, and install with all values");
     let values = with_new_names(serde_json::from_str(values).with_context(context)?);
     let old_pods = data.get(OLD_PODS_ENTRY).into_iter().flat_map(|uids| uids.lines());
-    Ok(Some(Installation { values, old_pods: old_pods.map(str::to_owned).collect() }))
+    let version = data.get(VERSION_ENTRY).cloned();
+    Ok(Some(Installation { values, version, old_pods: old_pods.map(str::to_owned).collect() }))
 }
 
 /// Renames the values that had another name in an earlier version.
@@ -288,7 +303,11 @@ fn with_new_names(mut values: Value) -> Value {
 /// Returns the content of the `ConfigMap` for [`installation`].
 pub(super) fn installation_data(values: &Values, old_pods: &[OldPod]) -> anyhow::Result<Value> {
     let uids: Vec<_> = old_pods.iter().take(MAX_OLD_PODS).map(|pod| pod.uid.as_str()).collect();
-    Ok(json!({VALUES_ENTRY: serde_json::to_string_pretty(values)?, OLD_PODS_ENTRY: uids.join("\n")}))
+    Ok(json!({
+        VALUES_ENTRY: serde_json::to_string_pretty(values)?,
+        VERSION_ENTRY: env!("CARGO_PKG_VERSION"),
+        OLD_PODS_ENTRY: uids.join("\n"),
+    }))
 }
 
 /// Returns the pods that have no address from Landbridge. Without an installation, these are all.

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use anyhow::{bail, ensure};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
 use landbridge_kvstore_schema::IpPrefix;
 
-use super::facts::{Facts, address};
+use super::facts::{AGENTS, Facts, address};
 use super::values::Values;
 
 /// Tokens are bound to nodes since this version.
@@ -64,6 +65,34 @@ const REMOVABLE: [&str; 3] = ["aws-node", "kindnet", "kube-proxy"];
 pub(super) fn removable(facts: &Facts) -> Vec<(String, String)> {
     let found = facts.daemon_sets.iter().filter(|(name, _)| REMOVABLE.contains(&name.as_str()));
     found.map(|(name, namespace)| (namespace.clone(), name.clone())).collect()
+}
+
+/// Checks that this program may change an existing installation.
+///
+/// # Errors
+/// If Helm has made it, it is in another namespace, or it is newer.
+pub(super) fn check_installed(facts: &Facts, namespace: &str, allows_downgrade: bool) -> anyhow::Result<()> {
+    if let Some(release) = &facts.helm_release {
+        bail!("Helm has installed Landbridge as release {release}: use helm upgrade");
+    }
+    if let Some(other) = facts.daemon_sets.get(AGENTS).filter(|other| *other != namespace) {
+        bail!("Landbridge is in namespace {other}: add --namespace {other}");
+    }
+    let (own, installed) =
+        (env!("CARGO_PKG_VERSION"), facts.installed_version.as_deref().unwrap_or_default());
+    ensure!(
+        allows_downgrade || version_numbers(installed) <= version_numbers(own),
+        "the cluster has Landbridge {installed}, and this clusterctl would downgrade it to {own}: use a newer clusterctl, \
+         or add --ignore-problems"
+    );
+    Ok(())
+}
+
+/// Returns the problems that the installed values do not have. The others must not prevent an upgrade.
+pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
+    let known = Values::new(&[facts.installed_layer()]).map(|installed| problems(facts, &installed));
+    let known = known.unwrap_or_default();
+    problems(facts, values).into_iter().filter(|problem| !known.contains(problem)).collect()
 }
 
 /// Returns all problems, each with its next step.
@@ -153,6 +182,11 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
     problems
 }
 
+/// Returns the numbers of a version such as `1.2.3-rc.1`, without its suffix.
+fn version_numbers(version: &str) -> Vec<u32> {
+    version.split(['.', '-', '+']).take(3).filter_map(|number| number.parse().ok()).collect()
+}
+
 /// Returns major and minor version of a release such as `6.8.0-45-generic`.
 fn kernel_version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release.split(|char: char| !char.is_ascii_digit()).map(str::parse);
@@ -182,6 +216,32 @@ mod tests {
         });
         let node = json!({"metadata": {"name": "a1"}, "status": status});
         Facts { version: (1, 33), nodes: vec![serde_json::from_value(node).unwrap()], ..Facts::default() }
+    }
+
+    #[test]
+    fn an_installation_is_neither_duplicated_nor_downgraded() {
+        let mut facts = facts("6.8.0", "192.0.2.1");
+        facts.daemon_sets.insert(AGENTS.to_owned(), "kube-system".to_owned());
+        let error = check_installed(&facts, "landbridge-system", true).unwrap_err().to_string();
+        assert!(error.contains("add --namespace kube-system"), "{error}");
+        for (version, is_accepted) in
+            [("0.0.12", true), (env!("CARGO_PKG_VERSION"), true), ("100.0.0-rc.1", false)]
+        {
+            facts.installed_version = Some(version.to_owned());
+            assert_eq!(check_installed(&facts, "kube-system", false).is_ok(), is_accepted, "{version}");
+            check_installed(&facts, "kube-system", true).unwrap();
+        }
+    }
+
+    #[test]
+    fn only_new_problems_prevent_an_upgrade() {
+        let (mut facts, mut values) = (facts("5.4.17", "192.0.2.1"), values());
+        facts.installed = Some(serde_json::to_value(&values).unwrap());
+        values.apiserver.node = "typo".to_owned();
+        assert_eq!(
+            new_problems(&facts, &values),
+            ["apiserver.node: the cluster has no node \"typo\", see kubectl get nodes"]
+        );
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::kubernetes::api_error;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of pods in an error message.
 const SHOWN_PODS: usize = 5;
 pub(super) const NAME_LABEL: &str = "app.kubernetes.io/name";

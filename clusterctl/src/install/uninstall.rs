@@ -21,7 +21,7 @@ use super::facts::{Installation, POD_CIDRS_ANNOTATION, helm_release, installatio
 use super::objects::{apply, delete, describe, exists, is_kind};
 use super::rollout::{Goal, wait_for};
 use super::values::{self, Values};
-use super::{Owner, Target, all_objects, chart, finish_deletion, owner, values_object};
+use super::{Owner, Target, all_objects, chart, finish_deletion, node_checks, owner, values_object};
 use crate::kubernetes::{Connection, api_error};
 use crate::{confirmation, runtime};
 
@@ -110,6 +110,7 @@ impl Uninstall {
         };
         if keeps_namespace {
             delete_copies(&client, namespace).await?;
+            node_checks::delete_pods(&client, namespace).await?;
         }
         for object in all.iter().rev() {
             if delete(&client, object, deadline).await? {

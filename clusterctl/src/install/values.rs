@@ -302,6 +302,32 @@ impl Values {
         }
         Ok(())
     }
+
+    /// Checks that an installation can change from the `installed` values to these.
+    ///
+    /// # Errors
+    /// The first value that cannot change.
+    pub(super) fn check_change(&self, installed: &Value) -> anyhow::Result<()> {
+        let new = serde_json::to_value(self)?;
+        for value in ["/cluster/name", "/cluster/id", "/clustermesh/maxConnectedClusters"] {
+            let (before, after) = (installed.pointer(value), new.pointer(value));
+            let name = value.trim_start_matches('/').replace('/', ".");
+            let (before, after) = (before.unwrap_or(&Value::Null), after.unwrap_or(&Value::Null));
+            ensure!(
+                before.is_null() || before == after,
+                "{name} is {before} and cannot become {after}, because identities and certificates depend on it: \
+                 uninstall Landbridge first"
+            );
+        }
+        let before = installed.pointer("/apiserver/replicas").and_then(Value::as_u64).unwrap_or(1);
+        let Apiserver { replicas, force_new_cluster, .. } = &self.apiserver;
+        ensure!(
+            u64::from(*replicas) >= before || *force_new_cluster,
+            "apiserver.replicas is {before} and cannot become {replicas} while the store needs a majority: add \
+             --set apiserver.forceNewCluster=true, and set it to false afterwards"
+        );
+        Ok(())
+    }
 }
 
 /// Overwrites the fields of `values` with those of `layer`. Lists are replaced.
