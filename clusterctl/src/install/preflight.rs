@@ -17,7 +17,7 @@ const OLDEST_KUBERNETES: (u32, u32) = (1, 30);
 const OLDEST_KERNEL: (u32, u32) = (5, 15);
 
 /// A `DaemonSet` that does the work of Landbridge, its name, and how to remove it.
-const OTHERS: [(&str, &str, &str); 12] = [
+const OTHERS: [(&str, &str, &str); 15] = [
     (
         "anetd",
         "GKE Dataplane V2",
@@ -38,7 +38,18 @@ const OTHERS: [(&str, &str, &str); 12] = [
     (
         "cilium",
         "Cilium",
-        "run: cilium uninstall; then delete the interface cilium_vxlan on all nodes, because it uses UDP port 8472",
+        "run: cilium uninstall; then delete /etc/cni/net.d/05-cilium.conflist on all nodes, and restart them",
+    ),
+    ("canal", "Canal", "uninstall it as you installed it, then delete the interface flannel.1 on all nodes"),
+    (
+        "kube-flannel",
+        "Flannel",
+        "uninstall it as you installed it, then delete the interface flannel.1 on all nodes",
+    ),
+    (
+        "rke2-canal",
+        "Canal",
+        "start the servers of RKE2 with cni: none, then delete the interface flannel.1 on all nodes",
     ),
     ("kindnet", "the network of kind", "run: kubectl delete daemonset --namespace kube-system kindnet"),
     (
@@ -131,6 +142,17 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
         problems.push(
             "k3s runs Flannel: start its servers with --flannel-backend=none --disable-network-policy, then delete \
              the interface flannel.1 on all nodes"
+                .to_owned(),
+        );
+    }
+    // It is a part of the program k3s, and no pod.
+    let has_kube_proxy = |node: &Node| {
+        let args = node.annotations().get("k3s.io/node-args");
+        args.is_some_and(|args| args.starts_with("[\"server\"") && !args.contains("--disable-kube-proxy"))
+    };
+    if facts.nodes.iter().any(has_kube_proxy) {
+        problems.push(
+            "k3s runs kube-proxy: start its servers with --disable-kube-proxy, then restart all nodes"
                 .to_owned(),
         );
     }
@@ -253,6 +275,7 @@ mod tests {
         bad.nodes[0].spec.get_or_insert_default().pod_cidrs =
             Some(vec!["10.1.3.0/24".to_owned(), "fd10:1::/64".to_owned()]);
         bad.daemon_sets.insert("kube-flannel-ds".to_owned(), "kube-flannel".to_owned());
+        bad.nodes[0].annotations_mut().insert("k3s.io/node-args".to_owned(), r#"["server"]"#.to_owned());
         let mut values = values();
         values.apiserver.node = "a2".to_owned();
         let found = problems(&bad, &values);
@@ -260,6 +283,7 @@ mod tests {
             "upgrade it to 1.30",
             "no node \"a2\"",
             "kubectl delete namespace kube-flannel",
+            "--disable-kube-proxy",
             "a1 (5.4.17)",
             "10.1.0.7",
             "fd10:1::/64",
