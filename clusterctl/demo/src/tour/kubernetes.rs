@@ -29,6 +29,10 @@ use crate::requests::{Request, Requests};
 const SHOP: &str = include_str!("../../../../deploy/demo/kubernetes/shop.yaml");
 const POLICY: &str = include_str!("../../../../deploy/demo/kubernetes/policy.yaml");
 const CILIUM_CRD: &str = include_str!("../../../../deploy/demo/kubernetes/cilium-crd.yaml");
+/// An aggregated API that does not respond, like metrics-server without a network. It blocks the deletion of namespaces.
+const DEAD_API: &str = "---\n{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.dead.example}, spec: \
+                        {group: dead.example, version: v1, groupPriorityMinimum: 1, versionPriority: 1, \
+                        service: {namespace: default, name: dead}}}";
 /// The configuration of `clusterctl`: commands such as `drain` change all clusters in it.
 const CLUSTERS: &str = "clusters: [{name: a, context: a}, {name: b, context: b}]";
 const DRILL: &str = "drill run --kill b --service default/web --http / --rate 50 --baseline 3s --duration 10s --recovery 5s \
@@ -40,6 +44,8 @@ const NODES: u8 = 3;
 const TIMEOUT: Duration = Duration::from_mins(2);
 /// Up to 500 connections a second.
 const UPGRADE_INTERVAL: &str = "2ms";
+/// A free address in the network of cluster a.
+const BALANCER: &str = "172.30.1.200";
 /// Everything that an installation may leave on a node: interfaces, routes, rules, BPF objects and files.
 const TRACES: &str = "ip -oneline link | cut -d: -f2 | cut -d@ -f1; ip route; ip -6 route | grep -v ^fe80; ip rule; \
                       ip -6 rule; find /sys/fs/bpf /opt/cni /run/landbridge /var/lib/landbridge 2>&1 | sort";
@@ -110,10 +116,12 @@ impl Tour {
         self.drain_moves_connections()?;
         self.drill_succeeds()?;
         self.upgrade_loses_no_connection()?;
+        self.peer_follows_to_the_load_balancer()?;
         self.cluster_b_fails()?;
 
         heading("Cluster a continues alone, and goes back to how it was")?;
         self.a.kubectl(&["delete", "daemonset", "web", "client", "--wait"])?;
+        self.a.apply(DEAD_API)?;
         self.clusterctl(&["uninstall", "--context", "a"])?;
         let after = self.traces()?;
         ensure!(after == before, "the nodes have changed from\n{before}\nto\n{after}");
@@ -219,7 +227,9 @@ impl Tour {
     fn upgrade_loses_no_connection(&self) -> anyhow::Result<()> {
         let load = start_load(&self.a, &["--interval", UPGRADE_INTERVAL, "--timeout", "10s"])?;
         load.wait_until("the load to start", TIMEOUT, |seen| seen.sent() >= MIN_GOOD)?;
-        let three = format!("apiserver.replicas={NODES}");
+        let three = format!(
+            "apiserver.replicas={NODES},clustermesh.apiserver.service.type=LoadBalancer,loadBalancer.pool={{{BALANCER}/32}}"
+        );
         // Changes the pods of the agents and of the three apiservers.
         let all = "resources.requests.cpu=20m,apiserver.resources.requests.cpu=20m";
         for changes in [three.as_str(), all] {
@@ -234,6 +244,14 @@ impl Tour {
         report(format_args!("meanwhile, a client has opened {rate} connections a second: {requests}"))?;
         ensure!(requests.failed() == 0, "some connections failed");
         Ok(())
+    }
+
+    fn peer_follows_to_the_load_balancer(&self) -> anyhow::Result<()> {
+        heading("Cluster b now reaches the store of a at its load balancer")?;
+        let endpoints = format!("jsonpath={{.spec.connection.endpoints[0]}}=https://{BALANCER}:2479");
+        self.b.wait_for(&endpoints, &["meshpeer/a"])?;
+        self.b.wait_for("condition=Ready", &["meshpeer/a"])?;
+        print_line(self.b.kubectl(&["get", "meshpeers", "--output=wide"])?.trim_end())
     }
 
     fn cluster_b_fails(&mut self) -> anyhow::Result<()> {
