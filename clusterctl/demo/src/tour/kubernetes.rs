@@ -251,7 +251,11 @@ impl Tour {
         let endpoints = format!("jsonpath={{.spec.connection.endpoints[0]}}=https://{BALANCER}:2479");
         self.b.wait_for(&endpoints, &["meshpeer/a"])?;
         self.b.wait_for("condition=Ready", &["meshpeer/a"])?;
-        print_line(self.b.kubectl(&["get", "meshpeers", "--output=wide"])?.trim_end())
+        print_line(self.b.kubectl(&["get", "meshpeers", "--output=wide"])?.trim_end())?;
+        let events = ["get", "events", "--all-namespaces", "--field-selector=involvedObject.kind=MeshPeer"];
+        let events = self.b.kubectl(&events)?;
+        ensure!(events.contains("meshpeer/a"), "there is no Event about the MeshPeer");
+        print_line(events.trim_end())
     }
 
     fn cluster_b_fails(&mut self) -> anyhow::Result<()> {
