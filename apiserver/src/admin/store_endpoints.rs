@@ -66,6 +66,7 @@ mod tests {
         assert_eq!(endpoints(&spec("LoadBalancer"), &balancer), ["https://203.0.113.9:2479"]);
         let named = json!({"loadBalancer": {"ingress": [{"hostname": "lb.example"}]}});
         assert_eq!(endpoints(&spec("LoadBalancer"), &named), ["https://lb.example:2479"]);
+        assert_eq!(endpoints(&spec("LoadBalancer"), &json!({})), ["https://192.0.2.1:30479"], "pending");
         assert_eq!(endpoints(&spec("NodePort"), &json!({})), ["https://192.0.2.1:30479"]);
         let internal = json!({"type": "ClusterIP", "clusterIP": "10.96.0.7", "ports": [{"port": 2479}]});
         assert_eq!(endpoints(&internal, &json!({})), [""; 0]);
