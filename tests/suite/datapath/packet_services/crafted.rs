@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use landbridge_bpf_loader::maps::{
-    Backend, Direction, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, Reason, ServiceFlowKey, ServiceKey,
-    Step,
+    Backend, Direction, Endpoint, IpcacheEntry, NodeConfig, NodeEntry, NodeNumber, Reason, ServiceFlowKey,
+    ServiceKey, Step,
 };
 use landbridge_bpf_loader::{Build, Trial, TrialAction, TrialPacket, TrialResult};
 use landbridge_lab::requirement::{Requirement, met};
@@ -32,7 +32,8 @@ const OUT: Direction = Direction::Egress;
 
 /// Three pods of this node on one interface, and one of another node.
 fn node(build: Build) -> Trial {
-    let mut trial = Trial::load(build, trial::config(), &SIZES).unwrap();
+    let config = NodeConfig { flags: NodeConfig::MASQUERADE, ..trial::config() };
+    let mut trial = Trial::load(build, config, &SIZES).unwrap();
     for (address, number) in [(POD, 300), (FIRST, 301), (SECOND, 302)] {
         let identity = identity_of(1, number);
         let endpoint = Endpoint { interface: trial::INTERFACE, identity, ..Endpoint::default() };
