@@ -111,7 +111,8 @@ impl Size {
 
 impl Pod {
     pub(crate) fn address(self) -> Ipv4Addr {
-        let offset = self.node() * NODE_ADDRESSES + 2 + self.number / self.size.nodes;
+        // The node has the first addresses of its range.
+        let offset = self.node() * NODE_ADDRESSES + 3 + self.number / self.size.nodes;
         Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 0, 0, 0)) + to_u32(offset))
     }
 
