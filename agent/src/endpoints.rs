@@ -56,7 +56,7 @@ pub(crate) struct Endpoints {
 /// A request that waits for a change of the mesh or of the maps.
 enum PendingRequest {
     /// Waits until the pod has an identity.
-    Allocate { attachment: Attachment, pod: NamespacedName, reply: Reply<Allocation> },
+    Allocate { attachment: Attachment, pod: NamespacedName, uid: String, reply: Reply<Allocation> },
     /// Waits until the maps contain the endpoint.
     Activate { attachment: Attachment, reply: Reply<()> },
     /// Waits for the pass that deletes the endpoint from the maps.
@@ -150,8 +150,8 @@ impl Endpoints {
     pub(crate) async fn handle(&mut self, request: EndpointRequest, datapath: &mut DatapathWriter) {
         // A reply is dropped if the caller has gone.
         match request {
-            EndpointRequest::Allocate { attachment, pod, reply } => {
-                self.pending.push(PendingRequest::Allocate { attachment, pod, reply });
+            EndpointRequest::Allocate { attachment, pod, uid, reply } => {
+                self.pending.push(PendingRequest::Allocate { attachment, pod, uid, reply });
             }
             EndpointRequest::Activate { attachment, activation, reply } => {
                 match self.activate(&attachment, activation, datapath).await {
@@ -178,13 +178,13 @@ impl Endpoints {
                 PendingRequest::Allocate { reply, .. } if reply.is_closed() => {}
                 PendingRequest::Activate { reply, .. } if reply.is_closed() => {}
                 // Without all records, the node may have another `PodCIDR` by now.
-                PendingRequest::Allocate { attachment, pod, reply } => {
-                    match mesh.pod(&pod).filter(|_| mesh.is_complete()) {
+                PendingRequest::Allocate { attachment, pod, uid, reply } => {
+                    match mesh.pod(&pod).filter(|found| mesh.is_complete() && has_uid(found, &uid)) {
                         Some(published) => {
                             let mtu = datapath.network().pod_mtu;
                             drop(reply.send(self.allocate(&attachment, &pod, published, mtu)));
                         }
-                        None => self.pending.push(PendingRequest::Allocate { attachment, pod, reply }),
+                        None => self.pending.push(PendingRequest::Allocate { attachment, pod, uid, reply }),
                     }
                 }
                 PendingRequest::Activate { attachment, reply } => {
@@ -364,4 +364,11 @@ impl Endpoints {
         }
         Ok(())
     }
+}
+
+/// Whether a record is that of the pod with this UID, and not that of an earlier pod with the same name.
+///
+/// Manifests and some container runtimes have no UIDs.
+fn has_uid(record: &LocalPod, uid: &str) -> bool {
+    record.uid == uid || record.uid.is_empty() || uid.is_empty()
 }

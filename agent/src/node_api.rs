@@ -96,7 +96,8 @@ impl Node for NodeService {
         let attachment = attachment(request.attachment)?;
         let pod = NamespacedName::new(&request.namespace, &request.pod)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let allocation = timeout(wait, self.endpoints.allocate(attachment, pod.clone())).await;
+        let allocation =
+            timeout(wait, self.endpoints.allocate(attachment, pod.clone(), request.pod_uid)).await;
         let allocation = allocation
             .map_err(|_| self.timed_out(&format!("pod {pod} has no identity"), wait, IDENTITY_ADVICE))?;
         let allocation = allocation.map_err(|error| status(&error))?;

@@ -14,7 +14,6 @@ use super::client::{STORE_TIMEOUT, TIMEOUT, connect, message, refused, request};
 use super::detach;
 use super::invocation::{NetworkConfig, Target};
 use super::namespace::{ContainerNamespace, network_error};
-use crate::endpoint::Attachment;
 use crate::netlink::{Interface, Mac, Netlink};
 use crate::node_network::{NodeNetworkError, host_prefix_len};
 use crate::sysctl;
@@ -68,7 +67,7 @@ async fn attach(
     namespace: &ContainerNamespace,
 ) -> Result<Attached, CniError> {
     let attachment = &target.attachment;
-    let allocation = allocate(agent, attachment, pod).await?;
+    let allocation = allocate(agent, target, pod).await?;
     let (host_mac, pod_mac) = create_interface(namespace, &attachment.interface, &allocation).await?;
     let activation = v1::ActivateEndpointRequest {
         attachment: Some(message(attachment)),
@@ -92,13 +91,14 @@ async fn attach(
 
 async fn allocate(
     agent: &mut NodeClient<Channel>,
-    attachment: &Attachment,
+    target: &Target,
     pod: &NamespacedName,
 ) -> Result<Allocation, CniError> {
     let allocation = v1::AllocateEndpointRequest {
-        attachment: Some(message(attachment)),
+        attachment: Some(message(&target.attachment)),
         namespace: pod.namespace.to_string(),
         pod: pod.name.to_string(),
+        pod_uid: target.pod_uid.clone(),
     };
     let answer = agent.allocate_endpoint(request(allocation, STORE_TIMEOUT)).await;
     let answer = answer.map_err(|status| refused("allocate an address", &status))?.into_inner();
@@ -118,7 +118,7 @@ async fn allocate(
     Ok(Allocation {
         addresses,
         host_interface: answer.host_interface,
-        host_mac: attachment.host_mac(),
+        host_mac: target.attachment.host_mac(),
         mtu: answer.mtu,
         rate_limits,
     })

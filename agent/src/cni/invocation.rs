@@ -30,6 +30,8 @@ pub(super) struct Target {
     pub(super) attachment: Attachment,
     /// File of the container's network namespace.
     pub(super) namespace: PathBuf,
+    /// Empty if the container runtime does not pass it.
+    pub(super) pod_uid: String,
 }
 
 /// The fields of the network configuration that the plugin uses.
@@ -138,22 +140,25 @@ pub(super) fn attachment(environment: impl Fn(&str) -> Option<String>) -> Result
     Ok(Attachment { container_id, interface })
 }
 
-/// Parses container ID, interface name and network namespace.
+/// Parses container ID, interface name, network namespace and the UID of the pod.
 pub(super) fn target(environment: impl Fn(&str) -> Option<String>) -> Result<Target, CniError> {
     let namespace = environment("CNI_NETNS").filter(|path| !path.is_empty());
     let wanted = "the file of the container's network namespace";
     let namespace = namespace.ok_or_else(|| variable("CNI_NETNS", None, wanted))?.into();
-    Ok(Target { attachment: attachment(environment)?, namespace })
+    let pod_uid = argument(environment("CNI_ARGS").as_deref(), "K8S_POD_UID").unwrap_or_default().to_owned();
+    Ok(Target { attachment: attachment(environment)?, namespace, pod_uid })
 }
 
-/// Parses the name of the pod from `KEY=value;KEY=value`. Ignores other keys.
+/// Finds a value in `KEY=value;KEY=value`.
+fn argument<'a>(arguments: Option<&'a str>, wanted: &str) -> Option<&'a str> {
+    let mut pairs = arguments?.split(';').filter_map(|pair| pair.split_once('='));
+    pairs.find(|(key, value)| *key == wanted && !value.is_empty()).map(|(_, value)| value)
+}
+
+/// Parses the name of the pod from `CNI_ARGS`.
 pub(super) fn pod(environment: impl Fn(&str) -> Option<String>) -> Result<NamespacedName, CniError> {
     let arguments = environment("CNI_ARGS");
-    let argument = |wanted: &str| {
-        let mut pairs =
-            arguments.iter().flat_map(|text| text.split(';')).filter_map(|pair| pair.split_once('='));
-        pairs.find(|(key, value)| *key == wanted && !value.is_empty()).map(|(_, value)| value)
-    };
+    let argument = |wanted| argument(arguments.as_deref(), wanted);
     let (Some(namespace), Some(name)) = (argument("K8S_POD_NAMESPACE"), argument("K8S_POD_NAME")) else {
         let wanted = "K8S_POD_NAMESPACE=<namespace>;K8S_POD_NAME=<name>";
         return Err(variable("CNI_ARGS", arguments.as_deref(), wanted));

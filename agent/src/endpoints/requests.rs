@@ -57,7 +57,7 @@ pub(super) type Reply<T> = oneshot::Sender<Result<T, EndpointError>>;
 
 /// One request with the channel for its reply. If the caller has gone, the reply is dropped.
 pub(crate) enum EndpointRequest {
-    Allocate { attachment: Attachment, pod: NamespacedName, reply: Reply<Allocation> },
+    Allocate { attachment: Attachment, pod: NamespacedName, uid: String, reply: Reply<Allocation> },
     Activate { attachment: Attachment, activation: Activation, reply: Reply<()> },
     Check { attachment: Attachment, reply: Reply<()> },
     Delete { attachment: Attachment, reply: Reply<()> },
@@ -81,8 +81,9 @@ impl EndpointClient {
         &self,
         attachment: Attachment,
         pod: NamespacedName,
+        uid: String,
     ) -> Result<Allocation, EndpointError> {
-        self.send(|reply| EndpointRequest::Allocate { attachment, pod, reply }).await
+        self.send(|reply| EndpointRequest::Allocate { attachment, pod, uid, reply }).await
     }
 
     /// Activates an interface. Waits until the maps contain the endpoint: the caller sets the deadline.

@@ -38,10 +38,17 @@ fn add_waits_for_the_identity_and_a_second_one_is_refused() {
         return;
     }
     let world = World::start("cni-add");
+    world.publish_pod("a1p1");
+    world.change_pod("a1p1", |record| record.uid = "of-an-earlier-pod".to_owned());
     let agent = world.start_agent("a1");
     std::thread::scope(|scope| {
         let add = scope.spawn(|| agent.cni(&world, "ADD", "a1p1"));
-        world.publish_pod("a1p1");
+        // Meanwhile, the agent answers later requests.
+        for _ in 0..3 {
+            agent.cni(&world, "DEL", "a1p2").unwrap();
+        }
+        assert_eq!(agent.saved_endpoints(), 0, "the pod has the identity of the earlier one");
+        world.change_pod("a1p1", |record| record.uid = "uid-a1p1".to_owned());
         let result = add.join().unwrap().unwrap();
         assert_eq!(result["ips"][0]["gateway"], "10.1.1.1");
         assert_eq!(result["interfaces"][0]["name"], agent.pod_interfaces()[0].as_str());

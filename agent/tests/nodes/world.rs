@@ -177,7 +177,7 @@ impl World {
         self.change_pod(pod, |record| record.host_ports = ports.iter().map(host_port).collect());
     }
 
-    fn change_pod(&self, pod: &str, change: impl FnOnce(&mut LocalPod)) {
+    pub(crate) fn change_pod(&self, pod: &str, change: impl FnOnce(&mut LocalPod)) {
         let key = LocalPod::key(&NamespacedName::new(NAMESPACE, pod).unwrap()).to_string();
         let mut record = LocalPod::decode(&key, &self.get(&key).unwrap()).unwrap();
         change(&mut record);
@@ -342,7 +342,8 @@ impl Agent {
         more: &str,
     ) -> Result<Value, Value> {
         let namespace = world.host(pod).namespace_path().display().to_string();
-        let arguments = format!("IgnoreUnknown=1;K8S_POD_NAMESPACE={NAMESPACE};K8S_POD_NAME={pod}");
+        let arguments =
+            format!("IgnoreUnknown=1;K8S_POD_NAMESPACE={NAMESPACE};K8S_POD_NAME={pod};K8S_POD_UID=uid-{pod}");
         let (code, answer) = self.run_cni(
             &self.config(more),
             [

@@ -11,6 +11,8 @@ use crate::objects::{Pod, Readiness};
 
 /// Kubernetes sets this service account if a pod has none.
 const DEFAULT_SERVICE_ACCOUNT: &str = "default";
+/// Annotation of the mirror of a static pod. Its value is the UID that the kubelet and the container runtime use.
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 impl Pod {
     /// # Errors
@@ -32,9 +34,10 @@ impl Pod {
         };
         let account = [&spec.service_account_name, &spec.service_account];
         let account = account.into_iter().flatten().find(|name| !name.is_empty());
+        let static_uid = object.metadata.annotations.as_ref().and_then(|all| all.get(MIRROR_ANNOTATION));
         Ok(Some(Self {
             name: namespaced_name(&object.metadata)?,
-            uid: object.metadata.uid.unwrap_or_default().into(),
+            uid: static_uid.or(object.metadata.uid.as_ref()).map_or("", String::as_str).into(),
             node: node.map_err(|error| path.field("nodeName").error(format!("{error}")))?,
             service_account: account.map_or(DEFAULT_SERVICE_ACCOUNT, String::as_str).into(),
             host_network: spec.host_network.unwrap_or(false),

@@ -263,3 +263,12 @@ fn json_is_parsed_and_unknown_kinds_are_ignored() {
     assert_eq!(pod_names(&found), ["p"]);
     assert!(found.services.is_empty());
 }
+
+#[test]
+fn a_static_pod_has_the_uid_that_its_container_runtime_knows() {
+    let found = objects(
+        "apiVersion: v1\nkind: Pod\nmetadata: {name: p, uid: of-mirror, annotations: {kubernetes.io/config.mirror: of-kubelet}}\n\
+         spec: {containers: []}\n",
+    );
+    assert_eq!(&*found.pods.values().next().unwrap().uid, "of-kubelet");
+}
