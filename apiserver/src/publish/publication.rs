@@ -51,11 +51,12 @@ const BATCH_RECORDS: usize = 2_000;
 enum Subject {
     /// Addresses and ports that the cluster has assigned.
     Allocations,
+    /// Before pods: a pod can start as soon as its record is in the store.
+    Policy(PolicyName),
     Identity(NumericIdentity),
     Node(ObjectName),
     Pod(NamespacedName),
     Service(NamespacedName),
-    Policy(PolicyName),
 }
 
 /// All records of the cluster except the heartbeat, with the state that is needed to update them.
@@ -358,8 +359,8 @@ impl Publication {
         let services = services.into_iter().map(|(name, _)| Subject::Service(name));
         let unreadable = self.objects.unreadable_policies.clone().into_iter();
         let policies = policies.into_iter().map(|(name, _)| name).chain(unreadable).map(Subject::Policy);
-        let first = [Subject::Allocations].into_iter().chain(identities);
-        first.chain(nodes).chain(pods).chain(services).chain(policies)
+        let first = [Subject::Allocations].into_iter().chain(policies).chain(identities);
+        first.chain(nodes).chain(pods).chain(services)
     }
 
     /// Returns a record for an unreadable policy, unless the store has an earlier version.

@@ -151,6 +151,7 @@ fn is_in_order(writes: &[Write]) -> bool {
     last(&is_put) <= position(&|write| !is_put(write))
         && last(&put("cilium/state/identities/")) <= position(&put("cilium/state/ip/"))
         && last(&put("cilium/state/identities/")) <= position(&put("landbridge/local/pods/"))
+        && last(&put("landbridge/local/policies/")) <= position(&put("landbridge/local/pods/"))
         && last(&put("cilium/state/")) <= position(&put("cilium/synced/"))
         && last(&put("landbridge/")) <= position(&put("cilium/synced/"))
         && last(&delete("cilium/state/ip/")) <= position(&delete("cilium/state/identities/"))
@@ -240,12 +241,20 @@ fn batches_are_in_order() {
              spec: {{nodeName: n, containers: []}}\n"
         )
     };
-    let mut publication = restarted(&Content::new());
-    publication.set_objects(objects(&(0..3000).map(pod).collect::<String>()), Allocations::default());
-    allocate(&mut publication);
-    let batches: Vec<_> = publication.writes(NOW).collect();
-    assert!(batches.len() > 2);
-    assert!(is_in_order(&batches.concat()));
+    let policy = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: p, namespace: shop}\n\
+                  spec: {podSelector: {}}\n";
+    let all = objects(&format!("{policy}{}", (0..3000).map(pod).collect::<String>()));
+    for is_first_pass in [true, false] {
+        let mut publication = restarted(&Content::new());
+        if !is_first_pass {
+            all_writes(&mut publication);
+        }
+        publication.set_objects(all.clone(), Allocations::default());
+        allocate(&mut publication);
+        let batches: Vec<_> = publication.writes(NOW).collect();
+        assert!(batches.len() > 2);
+        assert!(is_in_order(&batches.concat()));
+    }
 }
 
 /// The store refuses large requests, with all other changes in them.
