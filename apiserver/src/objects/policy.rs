@@ -1,5 +1,7 @@
 //! Network policies, before the selectors include the policy's own namespace and cluster.
 
+use std::fmt;
+
 use landbridge_kvstore_schema::{ObjectName, Policy};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +18,16 @@ pub struct PolicyName {
     /// `None` for a policy for all namespaces.
     pub namespace: Option<ObjectName>,
     pub name: ObjectName,
+}
+
+impl fmt::Display for PolicyName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, name) = (self.kind.as_str(), &self.name);
+        match &self.namespace {
+            Some(namespace) => write!(f, "{kind} {namespace}/{name}"),
+            None => write!(f, "{kind} {name}"),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

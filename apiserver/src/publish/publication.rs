@@ -431,12 +431,11 @@ impl Publication {
                         let (ingress, egress) = (closed(rule.ingress), closed(rule.egress));
                         rule = Policy { subject: rule.subject, ingress, egress, ..Policy::default() };
                         let problem = "is too large and denies all traffic; split it into several policies";
-                        records.problems.push(format!("policy {} {problem}", name.name));
+                        records.problems.push(format!("{name} {problem}"));
                     }
                     let own = &self.facts.origin.keyspace.cluster;
                     let problems = fail_closed(&mut rule, &self.facts.identity_labels, own);
-                    let problems =
-                        problems.into_iter().map(|problem| format!("policy {} {problem}", name.name));
+                    let problems = problems.into_iter().map(|problem| format!("{name} {problem}"));
                     records.problems.extend(problems);
                     records.landbridge(&Policy::key(&record), &rule);
                 }

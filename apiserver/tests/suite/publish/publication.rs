@@ -269,7 +269,10 @@ fn a_record_that_is_too_large_affects_no_other() {
     let (records, problems) = publish(&objects(&text), &facts("a", 1));
     assert!(records.contains_key("landbridge/local/services/shop/web"));
     assert!(records["landbridge/local/policies/shop/p"].ends_with(r#""ingress":[],"egress":null}"#));
-    assert!(problems[0].contains("policy p is too large and denies all traffic"), "{problems:?}");
+    assert!(
+        problems[0].contains("CiliumNetworkPolicy shop/p is too large and denies all traffic"),
+        "{problems:?}"
+    );
 }
 
 /// Agents know the other labels of pods only if a policy needs them.
@@ -298,7 +301,7 @@ fn pods_have_the_labels_that_policies_use_besides_identities() {
     assert_eq!(update(&other), json!({"controller-revision-hash": "x", "pod-template-hash": "z"}));
 
     let (records, problems) = publish(&objects(&both), &facts("a", 1));
-    assert_eq!(problems.iter().filter(|problem| problem.contains("policy")).count(), 0, "{problems:?}");
+    assert_eq!(problems.iter().filter(|problem| problem.contains("Policy")).count(), 0, "{problems:?}");
     let record = &records["landbridge/local/policies/shop.kubernetes/p"];
     assert!(
         record.contains(r#"{"key":"k8s:controller-revision-hash","operator":"In","values":["x"]}"#),
