@@ -115,6 +115,12 @@ impl NamedPolicy {
             if types.is_empty() { by_default } else { types.iter().any(|named| named == direction) }
         };
         let (ingress, egress) = (spec.ingress.unwrap_or_default(), spec.egress.unwrap_or_default());
+        for (field, direction, rules) in [("ingress", "Ingress", &ingress), ("egress", "Egress", &egress)] {
+            if !rules.is_empty() && !applies_to(direction, true) {
+                let message = format!("the rules have no effect, add {direction} to policyTypes");
+                warnings.push(path.field(field).error(message));
+            }
+        }
         let namespace = &name.namespace;
         let rule = Policy {
             subject: spec.pod_selector.unwrap_or_default().read(&path.field("podSelector"), pod_label)?,

@@ -275,6 +275,8 @@ fn kubernetes_network_policies_are_parsed() {
         rule(&kubernetes("  podSelector:\n  egress: []\n")),
         r#"{"subject":[],"ingress":[],"egress":null}"#
     );
+    let found = problem(&kubernetes("  podSelector: {}\n  policyTypes: [Ingress]\n  egress: [{}]\n"));
+    assert!(found.contains("spec.egress: the rules have no effect, add Egress"), "{found}");
     let found = problem(&kubernetes("  podSelector: {}\n  policyTypes: [ingress]\n"));
     assert!(found.contains("invalid policy type \"ingress\""), "{found}");
     assert_eq!(
