@@ -306,15 +306,22 @@ fn direction<R: DeserializeOwned + Into<DirectionRule>>(
             let path = path.field(field).index(at);
             match parse::<R>(&path, rule).and_then(|rule| rule.into().read(&path, deny, warnings)) {
                 Ok(read) => rules.extend(read),
-                Err(error) if deny => {
+                Err(error) if deny || restricts_other_rules(rule) => {
                     warnings.push(with_effect(error, "the rule denies all traffic"));
-                    rules.push(PolicyRule { deny, ..PolicyRule::default() });
+                    rules.push(PolicyRule { deny: true, ..PolicyRule::default() });
                 }
                 Err(error) => warnings.push(with_effect(error, "the rule allows nothing")),
             }
         }
     }
     Some(rules)
+}
+
+/// Whether a rule has conditions that the peers of all other rules must meet, too (Cilium, "Additional Label Requirements").
+fn restricts_other_rules(rule: &Value) -> bool {
+    ["fromRequires", "toRequires"]
+        .iter()
+        .any(|field| rule[*field].as_array().is_some_and(|list| !list.is_empty()))
 }
 
 impl DirectionRule {

@@ -145,6 +145,12 @@ fn a_part_that_cannot_be_evaluated_fails_closed() {
             nothing,
         ),
         (
+            "ingress:\n- fromRequires: [{matchLabels: {env: prod}}]",
+            "9:19",
+            "denies all traffic",
+            r#"{"subject":[],"ingress":[{"deny":true,"peers":null,"ports":null}],"egress":null}"#,
+        ),
+        (
             "ingressDeny:\n- fromEntities: [host, ingress]",
             "9:26",
             "denies all traffic",
