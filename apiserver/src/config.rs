@@ -115,8 +115,8 @@ pub struct ServeArgs {
     pub service_cidr: Vec<IpPrefix>,
     /// Whether services get the addresses in their externalIPs
     ///
-    /// Anyone who may create a service can claim any address with them, except for ports that nodes need at their own
-    /// addresses.
+    /// Anyone who may create a service can claim any address with them, except for the load balancer pool, and for
+    /// ports that nodes need at their own addresses.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_EXTERNAL_IPS",

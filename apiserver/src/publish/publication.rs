@@ -506,9 +506,9 @@ impl Publication {
         let policy = self.objects.service_policy(service);
         let settings = policy.map(|(policy, _)| &policy.failover);
         let served = ServiceBackends::new(service, settings, slices.map(Arc::as_ref));
-        let local = served.local(self.facts.allows_external_ips, &self.facts.cidrs.load_balancers);
+        let local = served.local(&self.facts);
         records.landbridge(&LocalService::key(name), &local);
-        records.problems.extend(served.problems());
+        records.problems.extend(served.problems(&self.facts));
         if let Some((used, Some(other))) = policy {
             let [used, other] = [used, other].map(|policy| &policy.name.name);
             records.problems.push(format!(

@@ -9,7 +9,7 @@ use landbridge_kvstore_schema::{
     LocalService, Protocol, ServicePort, Zone, count_backends,
 };
 
-use crate::load_balancer_pool::LoadBalancerPool;
+use super::records::ClusterFacts;
 use crate::objects::{Endpoint, EndpointSlice, FailoverSettings, Service};
 
 /// A service with the backends of all its endpoint slices.
@@ -62,8 +62,28 @@ impl<'a> ServiceBackends<'a> {
         }
     }
 
-    /// Returns the record for agents of this cluster, with `externalIPs` only if they are allowed.
-    pub(super) fn local(&self, allows_external_ips: bool, pool: &LoadBalancerPool) -> LocalService {
+    /// Returns the `externalIPs` that the service does not get, each with the reason.
+    fn refused_external_ips(&self, facts: &ClusterFacts) -> impl Iterator<Item = (IpAddr, &'static str)> {
+        let Service { external, external_ips, load_balancer, .. } = self.service;
+        let is_assigned =
+            |address: &IpAddr| load_balancer.iter().any(|found| found.assigned.contains(address));
+        let claimed =
+            external_ips.intersection(&external.addresses).filter(move |address| !is_assigned(address));
+        claimed.filter_map(|address| {
+            let reason = if !facts.allows_external_ips {
+                "external IPs are turned off in this cluster"
+            } else if facts.cidrs.load_balancers.contains(*address) {
+                "it is in the load balancer pool; use type LoadBalancer, and request it with loadBalancerIP"
+            } else {
+                return None;
+            };
+            Some((*address, reason))
+        })
+    }
+
+    /// Returns the record for agents of this cluster.
+    pub(super) fn local(&self, facts: &ClusterFacts) -> LocalService {
+        let pool = &facts.cidrs.load_balancers;
         let Service { ports, global, shared, affinity, traffic, external, .. } = self.service;
         let port = |port: &crate::objects::ServicePort| LocalPort {
             name: port.name.clone(),
@@ -82,8 +102,8 @@ impl<'a> ServiceBackends<'a> {
             }
         }
         let mut external = external.clone();
-        if !allows_external_ips {
-            external.addresses.retain(|address| !self.service.external_ips.contains(address));
+        for (address, _) in self.refused_external_ips(facts) {
+            external.addresses.remove(&address);
         }
         let load_balancer = self.service.load_balancer.iter().filter(|found| pool.serves(found));
         let assigned = load_balancer.flat_map(|found| &found.assigned).copied();
@@ -146,7 +166,7 @@ impl<'a> ServiceBackends<'a> {
     }
 
     /// Describes settings of the service that have no effect.
-    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
+    pub(super) fn problems(&self, facts: &ClusterFacts) -> impl Iterator<Item = String> {
         let Service { name, global, affinity, failover, .. } = self.service;
         let declares = |is_set: Option<bool>| is_set == Some(true);
         let declares_minimum = declares(failover.min_healthy_percent.map(|percent| percent > 0));
@@ -166,7 +186,12 @@ impl<'a> ServiceBackends<'a> {
             None
         };
         let failover = failover.map(|problem| format!("service {name} ignores {problem}"));
-        self.sctp_problem().into_iter().chain(failover)
+        // One of them is enough: a service can have thousands.
+        let refused = self.refused_external_ips(facts).next();
+        let refused = refused.map(|(address, reason)| {
+            format!("service {name} ignores its external IP {address}, because {reason}")
+        });
+        [self.sctp_problem(), failover, refused].into_iter().flatten()
     }
 
     /// Describes an SCTP port whose packets would need another port. Nodes can only replace their addresses.

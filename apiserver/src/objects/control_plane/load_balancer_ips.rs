@@ -1,7 +1,8 @@
 //! Assigns addresses of the pool to services of type `LoadBalancer`: one for each address family of the service.
 //!
 //! - A service keeps its addresses for as long as it asks for them.
-//! - No two services share an address, and none gets that of a node or an external IP of another service.
+//! - No two services share an address, and none gets that of a node or one that another load balancer has assigned.
+//! - `externalIPs` reserve nothing: any tenant can write them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -86,7 +87,9 @@ pub fn assign(objects: &Objects, earlier: &LoadBalancerIps, pool: &LoadBalancerP
         let own = service.load_balancer.as_ref().map(|found| &found.assigned);
         let others =
             service.external.addresses.iter().filter(|address| !own.is_some_and(|own| own.contains(address)));
-        for address in others.filter(|address| pool.contains(**address)) {
+        for address in
+            others.filter(|address| pool.contains(**address) && !service.external_ips.contains(address))
+        {
             reserve(*address, &owner(name)).ok();
         }
     }

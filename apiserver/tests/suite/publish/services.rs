@@ -190,6 +190,29 @@ fn services_have_all_their_addresses_and_ports() {
 }
 
 #[test]
+fn external_ips_cannot_claim_addresses_of_the_pool() {
+    let claim = service(", externalIPs: [192.0.2.1, 192.0.2.2, 198.51.100.7]", "");
+    let balanced = service(", type: LoadBalancer", "").replace("name: web", "name: zoo");
+    let published = |allows_external_ips| {
+        let mut facts = facts("a", 1);
+        facts.allows_external_ips = allows_external_ips;
+        facts.cidrs.load_balancers.ranges = vec!["192.0.2.1-192.0.2.2".parse().unwrap()];
+        facts.cidrs.load_balancers.is_default = true;
+        let (found, problems) = publish(&objects(&format!("{claim}{balanced}")), &facts);
+        assert!(
+            found["landbridge/local/services/shop/zoo"].contains(r#""announced":["192.0.2.1"]"#),
+            "{found:?}"
+        );
+        assert!(!found[LOCAL].contains("192.0.2."), "{found:?}");
+        (found[LOCAL].contains("198.51.100.7"), problems.concat())
+    };
+    for (allows_external_ips, reason) in [(true, "in the load balancer pool"), (false, "turned off")] {
+        let (has_other, problem) = published(allows_external_ips);
+        assert!(has_other == allows_external_ips && problem.contains(reason), "{problem}");
+    }
+}
+
+#[test]
 fn sctp_ports_that_would_have_to_change_are_reported() {
     let problems = |container_port, spec| {
         let pod = pod("p", container_port, "10.1.1.3", READY, "");
