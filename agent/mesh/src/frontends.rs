@@ -190,7 +190,11 @@ pub(crate) fn owners<'a>(
         }
     }
     let served = || services.iter().filter(|(name, _)| is_served(name));
-    let external: BTreeSet<&IpAddr> = served().flat_map(|(_, service)| &service.external.addresses).collect();
+    let holders = holders(services);
+    let external = served().flat_map(|(_, service)| &service.external.addresses);
+    // Any tenant can declare an announced address as an endpoint.
+    let is_announced = |address: &IpAddr| holders.contains_key(&Address::from(address.to_canonical()));
+    let external: BTreeSet<&IpAddr> = external.filter(|address| !is_announced(address)).collect();
     if !external.is_empty() {
         for (name, service) in services {
             for key in backend_keys(service, &external) {
@@ -198,7 +202,6 @@ pub(crate) fn owners<'a>(
             }
         }
     }
-    let holders = holders(services);
     for (name, service) in served() {
         for frontend in at_other_addresses(service).filter(|frontend| !reserved.has(&frontend.key)) {
             let owner = holders.get(&frontend.key.address).copied().unwrap_or(name);

@@ -230,6 +230,21 @@ fn an_external_ip_cannot_take_an_address_of_the_pool() {
     }
 }
 
+#[test]
+fn an_endpoint_cannot_take_an_address_of_the_pool() {
+    let addresses = BTreeSet::from([ip("192.0.2.8")]);
+    let with_backend = |address, port| LocalService {
+        ports: vec![local_port(("http", Protocol::Tcp, 80))],
+        backends: [(ip(address), ready_backend(&[("http", Protocol::Tcp, port)]))].into(),
+        ..LocalService::default()
+    };
+    let external = ExternalAccess { announced: addresses.clone(), addresses, ..ExternalAccess::default() };
+    let web = local_service("shop/web", &LocalService { external, ..with_backend("10.1.1.9", 8080) });
+    let mut mesh = mesh_with_nodes([web, local_service("a/alias", &with_backend("192.0.2.8", 80))]);
+    let found = answers(&mesh.desired(), address("192.0.2.8"), 80, ServiceKey::EXTERNAL);
+    assert_eq!((found.as_deref(), mesh.problems()), (Some("10.1.1.9"), Vec::new()));
+}
+
 /// Otherwise a tenant could cut agents off from the store, or from the Kubernetes API servers. They would never hear
 /// that the service is gone.
 #[test]
