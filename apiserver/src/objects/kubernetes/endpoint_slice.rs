@@ -50,7 +50,7 @@ impl EndpointSlice {
             is_headless,
             ports: ports(&FieldPath::of(&["ports"]), object.ports.unwrap_or_default(), warnings)?,
             endpoints: endpoints
-                .map(|(at, declared)| endpoint(&endpoints_path.index(at), declared))
+                .map(|(at, declared)| endpoint(&endpoints_path.index(at), declared, warnings))
                 .collect::<Result<_, _>>()?,
         }))
     }
@@ -101,7 +101,7 @@ fn subset(
                 ..Default::default()
             };
             let ip = ip(&path.field("ip"), address.ip.as_deref().unwrap_or_default())?;
-            endpoints.push(Endpoint { addresses: [ip].into(), ..endpoint(&path, declared)? });
+            endpoints.push(Endpoint { addresses: [ip].into(), ..endpoint(&path, declared, warnings)? });
         }
     }
     let ports = ports(&path.field("ports"), declared.ports.unwrap_or_default(), warnings)?;
@@ -129,10 +129,18 @@ fn ports(
 }
 
 /// A missing condition has Kubernetes' default: ready, serving, and not terminating.
-fn endpoint(path: &FieldPath, declared: types::Endpoint) -> Result<Endpoint, FieldError> {
+fn endpoint(
+    path: &FieldPath,
+    declared: types::Endpoint,
+    warnings: &mut Warnings,
+) -> Result<Endpoint, FieldError> {
     let conditions = declared.conditions.unwrap_or_default();
-    let addresses = declared.addresses.iter().flatten().enumerate();
-    let addresses = addresses.map(|(at, text)| ip(&path.field("addresses").index(at), text));
+    let addresses = declared.addresses.as_deref().unwrap_or_default();
+    if addresses.len() > 1 {
+        let message = "only the first address of an endpoint is used, add an endpoint for each backend";
+        warnings.push(path.field("addresses").index(1).error(message));
+    }
+    let addresses = addresses.iter().take(1).map(|text| ip(&path.field("addresses").index(0), text));
     let node = declared.node_name.as_deref().map(ObjectName::new).transpose();
     Ok(Endpoint {
         addresses: addresses.collect::<Result<_, _>>()?,

@@ -272,3 +272,15 @@ fn a_static_pod_has_the_uid_that_its_container_runtime_knows() {
     );
     assert_eq!(&*found.pods.values().next().unwrap().uid, "of-kubelet");
 }
+
+/// kubernetes#106267
+#[test]
+fn only_the_first_address_of_an_endpoint_is_used() {
+    let checked = check(
+        "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata: {name: s, labels: {kubernetes.io/service-name: web}}\n\
+         addressType: IPv4\nendpoints: [{addresses: [192.0.2.1, 198.51.100.1]}]\n",
+    );
+    let slice = checked.objects.endpoint_slices.values().next().unwrap();
+    assert_eq!(slice.endpoints[0].addresses[..], [IpAddr::from([192, 0, 2, 1])]);
+    assert!(checked.problems[0].to_string().contains("only the first address"));
+}
