@@ -17,7 +17,8 @@
 //! Only candidates of the best condition get connections. If they are ready, [`failover`](crate::failover) decides how
 //! many each cluster gets.
 //!
-//! Of the candidates in a level, clients use the nearest ones, if endpoints have hints and the clusters no weights.
+//! Of the candidates in a level, clients use the nearest ones, if endpoints have hints and the clusters no weights. As in
+//! kube-proxy, the traffic policy `Local` ignores hints.
 //!
 //! With session affinity, the reachable ready candidates of all levels are in the map. Those without a load have weight 0: they
 //! get no new clients, but keep theirs.
@@ -200,7 +201,7 @@ impl Candidates<'_> {
             if is_healthy {
                 kept.extend(backends.iter().map(|(to, backend)| (*to, backend.cluster)));
             }
-            groups.extend(self.by_distance(backends, capacity.min(largest), min_healthy));
+            groups.extend(self.by_distance(backends, *scope, capacity.min(largest), min_healthy));
         }
         let capacities: Vec<u32> = groups.iter().map(|group| group.load).collect();
         groups.iter_mut().zip(loads(&capacities)).for_each(|(group, load)| group.load = load);
@@ -213,7 +214,13 @@ impl Candidates<'_> {
     }
 
     /// Divides a level into the nearest backends and the others, with the capacity of each.
-    fn by_distance(&self, backends: Level<'_>, capacity: u32, min_healthy_percent: u8) -> Vec<Group> {
+    fn by_distance(
+        &self,
+        backends: Level<'_>,
+        scope: BackendScope,
+        capacity: u32,
+        min_healthy_percent: u8,
+    ) -> Vec<Group> {
         let weight = |backend: &Candidate<'_>| {
             let cluster = self.clusters.get(&backend.cluster)?;
             let health = cluster.health[family(backend.address.is_ipv4())];
@@ -229,7 +236,8 @@ impl Candidates<'_> {
             Group { load, backends: backends.collect() }
         };
         let mut near: Vec<_> = backends.into_iter().collect();
-        let use_hints = near.iter().all(|(_, backend)| weight(backend).is_none() && !backend.is_draining);
+        let use_hints = scope == BackendScope::All
+            && near.iter().all(|(_, backend)| weight(backend).is_none() && !backend.is_draining);
         let far =
             if use_hints { retain_nearest(&mut near, |(_, backend)| backend.nearness) } else { Vec::new() };
         let largest = near.iter().map(|(_, backend)| backend.share).max().unwrap_or_default();

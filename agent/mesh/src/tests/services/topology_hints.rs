@@ -54,3 +54,11 @@ fn zones_are_the_same_in_all_clusters() {
     service.balance.weights = [(cluster("a"), 1), (cluster("b"), 1)].into();
     assert_eq!(used(&service, [remote("10.2.1.9", &["west"])]), "10.1.2.10 10.2.1.9");
 }
+
+/// With `topology-mode: Auto`, a backend may have a hint for another zone than its own.
+#[test]
+fn the_local_traffic_policy_ignores_hints() {
+    let backends = [("10.1.1.8", hinted(&[], &["east"])), ("10.1.1.9", hinted(&[], &["west"]))];
+    let traffic = landbridge_kvstore_schema::TrafficPolicy::Local;
+    assert_eq!(used(&LocalService { traffic, ..global(Affinity::None, &backends) }, []), "10.1.1.8 10.1.1.9");
+}
