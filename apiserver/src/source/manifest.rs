@@ -175,6 +175,14 @@ fn read_object(object: &DeclaredObject<'_>) -> Manifest {
     let id = object.id();
     match object.is_supported() {
         Ok(true) => {}
+        // Its author expects it to protect pods.
+        Ok(false) if kind.ends_with("NetworkPolicy") => {
+            let message = format!(
+                "{kind} of {api_version} is not supported and has no effect, use NetworkPolicy of networking.k8s.io/v1"
+            );
+            let warning = located_error(document, &FieldPath::of(&["apiVersion"]).error(message));
+            return Manifest::Valid(id, None, vec![warning]);
+        }
         Ok(false) => {
             debug!(kind, api_version, "ignored an object of an unsupported kind");
             return Manifest::Ignored;

@@ -224,6 +224,16 @@ fn a_policy_for_nodes_has_no_effect() {
     assert!(found.objects.unreadable_policies.is_empty());
 }
 
+#[test]
+fn policies_of_other_apis_are_reported() {
+    for (version, kind) in
+        [("extensions/v1beta1", "NetworkPolicy"), ("projectcalico.org/v3", "GlobalNetworkPolicy")]
+    {
+        let found = problem(&format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: p}}\n"));
+        assert!(found.starts_with("all.yaml:1:") && found.contains("has no effect"), "{found}");
+    }
+}
+
 /// A later version of Cilium may have more fields.
 #[test]
 fn a_rule_with_an_unknown_field_denies_all_traffic_of_its_pods() {
