@@ -65,7 +65,7 @@ pub(crate) struct Candidate<'a> {
     pub(crate) is_unreachable: bool,
     pub(crate) nearness: Nearness,
     pub(crate) address: IpAddr,
-    /// Name, protocol and number of each port.
+    /// Name in this cluster, protocol and number of each port.
     pub(crate) ports: Vec<(&'a str, Protocol, NonZeroU16)>,
 }
 
@@ -179,7 +179,7 @@ impl Candidates<'_> {
             let level = if condition.state == State::Ready { level } else { 0 };
             for (name, backend_protocol, number) in &candidate.ports {
                 let to = (Address::from(candidate.address), number.get().to_be_bytes());
-                if is_same_name(&port.name, name)
+                if port.name == *name
                     && protocol_numbers(*backend_protocol).contains(protocol)
                     && can_translate(*protocol, *called, to.1)
                 {
@@ -291,9 +291,3 @@ impl Candidates<'_> {
 }
 
 type Level<'a> = BTreeMap<Destination, &'a Candidate<'a>>;
-
-/// Whether a port of a service is that of a backend. One without a name matches all names (Cilium, `ClusterService` and its
-/// frontends).
-pub(crate) fn is_same_name(ours: &str, theirs: &str) -> bool {
-    ours.is_empty() || theirs.is_empty() || ours == theirs
-}

@@ -105,12 +105,13 @@ pub enum Problem {
         holder: NamespacedName,
     },
     #[error(
-        "service {service} does not use the backends of cluster {cluster}: no port has the same name or number there; it \
-         has {ports}"
+        "service {service} does not use the backends of cluster {cluster} for port {port}: no port has the same name or \
+         number there; it has {ports}"
     )]
     OtherPorts {
         service: NamespacedName,
         cluster: ClusterName,
+        port: u16,
         /// The ports of the backends.
         ports: String,
     },

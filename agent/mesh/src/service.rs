@@ -12,6 +12,8 @@
 //! Records of other clusters do not say whether a backend is draining (Cilium, `ClusterService`), so that all
 //! of them count as ready.
 
+mod other_ports;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
@@ -22,11 +24,11 @@ use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
     Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService, NamespacedName,
-    ObjectName, Protocol, ServicePort, count_backends,
+    ObjectName, Protocol, count_backends,
 };
 
 use crate::address_ranges::cidr_key;
-use crate::backend_selection::{Candidate, Candidates, Location, Member, is_same_name};
+use crate::backend_selection::{Candidate, Candidates, Location, Member};
 use crate::failover::{Health, level};
 use crate::frontends::{self, Frontend};
 use crate::ipcache::node_of;
@@ -386,36 +388,16 @@ impl<'a> Services<'a> {
                     address: address.to_canonical(),
                     ports: self.usable_ports(
                         *address,
-                        backend.ports.iter().map(|(name, port)| {
-                            (remote.port_name(name, &service.ports), port.protocol, port.port)
+                        backend.ports.iter().flat_map(|(name, port)| {
+                            remote
+                                .port_names(name, &service.ports)
+                                .map(|name| (name, port.protocol, port.port))
                         }),
                     ),
                 });
             }
         }
         Candidates { backends: candidates, clusters }
-    }
-
-    /// Finds clusters whose backends cannot be used, because they have other ports.
-    fn other_ports(&self, name: &NamespacedName, service: &LocalService) -> impl Iterator<Item = Problem> {
-        let remote = self.remote.iter().filter(|_| service.global && !service.ports.is_empty());
-        remote.filter_map(move |(cluster, records)| {
-            let there = records.services().get(name)?;
-            let mut ports = there.backends().flat_map(|(_, backend)| &backend.ports).peekable();
-            let (example, number) = *ports.peek()?;
-            let is_used = |(name, port): &(String, ServicePort)| {
-                let name = there.port_name(name, &service.ports);
-                let numbers = protocol_numbers(port.protocol);
-                let mut ours = service.ports.iter().filter(|own| is_same_name(&own.name, name));
-                ours.any(|own| protocol_numbers(own.protocol).iter().any(|number| numbers.contains(number)))
-            };
-            let is_none = !ports.any(is_used);
-            is_none.then(|| Problem::OtherPorts {
-                service: name.clone(),
-                cluster: (*cluster).clone(),
-                ports: format!("{example:?} {} {}", number.protocol, number.port),
-            })
-        })
     }
 
     fn local_candidate<'s>(

@@ -191,7 +191,24 @@ impl<'a> ServiceBackends<'a> {
         let refused = refused.map(|(address, reason)| {
             format!("service {name} ignores its external IP {address}, because {reason}")
         });
-        [self.sctp_problem(), failover, refused].into_iter().flatten()
+        [self.sctp_problem(), self.port_name_problem(), failover, refused].into_iter().flatten()
+    }
+
+    /// Describes a port without backends, if endpoints have a port that the service does not have.
+    fn port_name_problem(&self) -> Option<String> {
+        let Service { name, ports, cluster_ips, .. } = self.service;
+        let declared = self.backends.values().flatten().flat_map(|backend| backend.local.ports.keys());
+        let mut declared: BTreeSet<&String> = declared.collect();
+        let missing =
+            ports.iter().find(|port| !cluster_ips.is_headless() && !declared.contains(&port.name))?;
+        for port in ports {
+            declared.remove(&port.name);
+        }
+        Some(format!(
+            "service {name} has no backends for its port {:?}, because its endpoints have the port {:?}; use the same name",
+            missing.name,
+            declared.first()?
+        ))
     }
 
     /// Describes an SCTP port whose packets would need another port. Nodes can only replace their addresses.

@@ -64,11 +64,26 @@ impl RemoteService {
         self.groups.iter().map(|(_, addresses)| addresses.len()).sum()
     }
 
+    /// Returns the names of the ports among `there` whose connections go to a port of this service.
+    ///
+    /// As in Cilium, a port without a name matches all names. Here it does so only if both services have a single port, or if
+    /// this one has no numbers to compare.
+    pub(crate) fn port_names<'a>(
+        &self,
+        name: &'a str,
+        there: &'a [LocalPort],
+    ) -> impl Iterator<Item = &'a str> + use<'a> {
+        let name = self.port_name(name, there);
+        let is_loose = self.frontend.as_deref().is_none_or(|(_, ports)| ports.len() == 1 && there.len() == 1);
+        let names = there.iter().map(|port| port.name.as_str());
+        names.filter(move |other| *other == name || is_loose && (other.is_empty() || name.is_empty()))
+    }
+
     /// Returns the name that a port of this service has in another cluster.
     ///
     /// That is its own name. If the other cluster has no port with this name, it is the name of the port with the same number
     /// there.
-    pub(crate) fn port_name<'a>(&'a self, name: &'a str, there: &'a [LocalPort]) -> &'a str {
+    fn port_name<'a>(&self, name: &'a str, there: &'a [LocalPort]) -> &'a str {
         let Some((_, ports)) = self.frontend.as_deref() else { return name };
         let find = |name: &str| ports.iter().find(|(own, _)| own == name).map(|(_, port)| *port);
         let Some(port) = find(name).filter(|_| !there.iter().any(|other| other.name == name)) else {

@@ -12,6 +12,7 @@ use proptest::collection::{btree_map, btree_set, vec};
 use proptest::prelude::*;
 use proptest::sample::select;
 
+mod port_names;
 mod topology_hints;
 
 use super::fixture::*;
@@ -434,7 +435,7 @@ fn naive(
                 continue;
             }
             for (name, of, number) in ports {
-                let is_name = front.0.is_empty() || name.is_empty() || *name == front.0;
+                let is_name = *name == front.0 || !is_local && (front.0.is_empty() || name.is_empty());
                 if is_name && is_protocol(*of) && (protocol != 132 || *number == front.2) {
                     found.insert((ip(address), *number));
                 }

@@ -48,6 +48,16 @@ fn port(name: &str, number: u16) -> Value {
     json!({name: {"protocol": "TCP", "port": number}})
 }
 
+#[test]
+fn endpoints_with_another_port_name_are_reported() {
+    let slice = slice("s", "endpoints: [{addresses: [192.0.2.1]}]\nports: [{name: db, port: 5432}]");
+    let (_, problems) = publish(&objects(&(service("ports: [{port: 5432}]") + &slice)), &facts("a", 1));
+    assert!(
+        problems.concat().contains(r#"port "", because its endpoints have the port "db""#),
+        "{problems:?}"
+    );
+}
+
 /// kubernetes#101935
 #[test]
 fn host_network_pods_of_a_node_are_separate_backends() {
