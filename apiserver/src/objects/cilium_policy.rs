@@ -361,7 +361,7 @@ impl DirectionRule {
         found.extend(read_list(&path.field("icmps"), &icmps, deny, warnings, icmp_types)?);
         let has_names = found.iter().flatten().any(|port| matches!(port, RulePort::Name(_)));
         if deny && self.services.0 == "toServices" && has_names {
-            // Agents do not know the names that pods of other clusters have.
+            // The rule would miss new pods, and those of clusters that publish no names.
             return Err(path
                 .field("toPorts")
                 .error("names of ports are not supported in egressDeny, use numbers"));
