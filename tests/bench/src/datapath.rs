@@ -48,6 +48,9 @@ pub(crate) struct Args {
     /// Earlier build of the agent, for the case policies; `cargo xtask bench` creates it
     #[arg(long, value_name = "FILE")]
     peer: Option<PathBuf>,
+    /// Use 200 policies for the case policies, to check that it works
+    #[arg(long, conflicts_with = "write")]
+    quick: bool,
     /// Compare with direct routing only
     #[arg(long)]
     alone: bool,
@@ -96,7 +99,8 @@ impl Args {
         if is_wanted(Case::Policies) {
             let own = std::env::current_exe().context("cannot find this program's own file")?;
             let ours = own.with_file_name("landbridge-agent");
-            rows.extend(policies::rows(scale, &ours, self.peer.as_deref())?);
+            let size = if self.quick { policies::Size::QUICK } else { policies::Size::FULL };
+            rows.extend(policies::rows(scale, size, &ours, self.peer.as_deref())?);
         }
         let report = Report { bench: "datapath", peer: peers()?, command: self.command(), rows };
         if self.write {
@@ -119,6 +123,9 @@ impl Args {
             for count in &self.services {
                 let _ = write!(command, " --services {count}");
             }
+        }
+        if self.quick {
+            command.push_str(" --quick");
         }
         if self.alone {
             command.push_str(" --alone");

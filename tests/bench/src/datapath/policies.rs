@@ -28,29 +28,40 @@ use crate::mesh::agent::{Agent, Store, own_origin};
 use crate::mesh::records::{OWN_ID, Record, identity_of};
 use crate::report::{Goal, Row};
 
-const POLICIES: usize = 10_000;
-const IDENTITIES: usize = 1_000;
+const POLICIES_PER_IDENTITY: usize = 10;
 /// Identities that a policy allows.
 const PEERS: usize = 10;
 const PORT: u16 = 8080;
-/// Pods of the node, as many as the kubelet allows by default. Each has its own identity, except for the first two.
-const PODS: u8 = 110;
 /// The start of the last pods is measured.
 const MEASURED_PODS: u8 = 9;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn rows(scale: Scale, ours: &Path, peer: Option<&Path>) -> Result<Vec<Row>> {
-    let with_policies = Node::start(ours, POLICIES)?;
-    let (start, memory) = with_policies.measure_new_pods()?;
-    let of_peer = peer.map(|peer| Node::start(peer, POLICIES)?.measure_new_pods()).transpose()?;
+#[derive(Clone, Copy)]
+pub(super) struct Size {
+    identities: usize,
+    /// Pods of the node. Each has its own identity, except for the first two.
+    pods: u8,
+}
 
-    let without = Node::start(ours, 0)?;
+impl Size {
+    /// As many pods as the kubelet allows by default.
+    pub(super) const FULL: Self = Self { identities: 1_000, pods: 110 };
+    pub(super) const QUICK: Self = Self { identities: 20, pods: 2 + MEASURED_PODS };
+}
+
+pub(super) fn rows(scale: Scale, size: Size, ours: &Path, peer: Option<&Path>) -> Result<Vec<Row>> {
+    let policies = size.identities * POLICIES_PER_IDENTITY;
+    let with_policies = Node::start(ours, size, policies)?;
+    let (start, memory) = with_policies.measure_new_pods(size)?;
+    let of_peer = peer.map(|peer| Node::start(peer, size, policies)?.measure_new_pods(size)).transpose()?;
+
+    let without = Node::start(ours, size, 0)?;
     let (mut rates, mut rates_without) = (Vec::new(), Vec::new());
     for _ in 0..scale.repeats {
         rates.push(with_policies.rate(scale.time)?);
         rates_without.push(without.rate(scale.time)?);
     }
-    let label = |what: &str| format!("{POLICIES} policies over {IDENTITIES} identities: {what}");
+    let label = |what: &str| format!("{policies} policies over {} identities: {what}", size.identities);
     Ok(vec![
         Row::new(
             label("start of a pod until they are in force"),
@@ -81,11 +92,11 @@ struct Node {
 }
 
 impl Node {
-    fn start(program: &Path, policies: usize) -> Result<Self> {
-        let store = Store::start(PODS, PodWiring::Unwired)?;
-        let identities: Result<Vec<Record>> = (0..IDENTITIES).map(identity).collect();
+    fn start(program: &Path, size: Size, policies: usize) -> Result<Self> {
+        let store = Store::start(size.pods, PodWiring::Unwired)?;
+        let identities: Result<Vec<Record>> = (0..size.identities).map(identity).collect();
         store.write(identities?)?;
-        store.write((0..policies).map(policy).collect::<Result<_>>()?)?;
+        store.write((0..policies).map(|index| policy(index, size.identities)).collect::<Result<_>>()?)?;
         let agent = Agent::start(program, store)?;
         let addresses = [add_pod(&agent, 1)?.0, add_pod(&agent, 2)?.0];
         let host = agent.store.lab.host("a1p2")?;
@@ -100,9 +111,9 @@ impl Node {
     }
 
     /// Fills the node. Returns the median time to start a pod in milliseconds, and the memory of the BPF maps in MiB.
-    fn measure_new_pods(&self) -> Result<(f64, f64)> {
+    fn measure_new_pods(&self, size: Size) -> Result<(f64, f64)> {
         let start = |pod| Ok(add_pod(&self.agent, pod)?.1.as_secs_f64() * 1e3);
-        let times = (3..=PODS).map(start).collect::<Result<Vec<f64>>>()?;
+        let times = (3..=size.pods).map(start).collect::<Result<Vec<f64>>>()?;
         let measured = times[times.len() - usize::from(MEASURED_PODS)..].to_vec();
         Ok((median(measured), self.agent.map_memory_mib()?))
     }
@@ -169,7 +180,7 @@ fn add_pod(agent: &Agent, number: u8) -> Result<(Ipv4Addr, Duration)> {
 }
 
 fn app(index: usize) -> String {
-    format!("app-{}", index % IDENTITIES)
+    format!("app-{index}")
 }
 
 fn identity(index: usize) -> Result<Record> {
@@ -179,13 +190,14 @@ fn identity(index: usize) -> Result<Record> {
     Ok((origin.keyspace.key(&identity.name()), identity.encode()))
 }
 
-fn policy(index: usize) -> Result<Record> {
+fn policy(index: usize, identities: usize) -> Result<Record> {
+    let app = |index| app(index % identities);
     let apps = |values: Vec<String>| {
         let key = "k8s:app".parse().unwrap_or_else(|never| match never {});
         Selector { expressions: vec![LabelExpression { key, operator: LabelOperator::In, values }] }
     };
     // All policies of an identity allow other peers, but each allows the identity itself.
-    let peers = (0..PEERS).map(|peer| app(index + peer * (1 + index / IDENTITIES))).collect();
+    let peers = (0..PEERS).map(|peer| app(index + peer * (1 + index / identities))).collect();
     let port = PolicyPort { protocol: Protocol::Tcp, port: NonZeroU16::new(PORT), end_port: None };
     let rule = PolicyRule {
         peers: Some(vec![PolicyPeer::Pods(apps(peers))]),
