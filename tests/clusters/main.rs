@@ -2,6 +2,7 @@
 //! beside them.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod conformance;
 mod pods;
 mod traffic;
 
@@ -39,6 +40,8 @@ fn pods_have_the_network_that_kubernetes_defines() {
     traffic::pods_reach_the_api_server(&cluster);
     traffic::names_of_services_are_resolved(&cluster);
     traffic::kubectl_reaches_pods(&cluster);
+    conformance::network_policies_are_enforced(&cluster);
+    conformance::services_of_another_proxy_are_not_served(&cluster);
     traffic::a_failed_probe_restarts_the_container(&cluster);
     traffic::a_deleted_pod_leaves_nothing(&cluster);
     traffic::a_node_returns_after_a_power_failure(&mut cluster);

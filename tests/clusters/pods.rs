@@ -49,22 +49,29 @@ pub(super) fn web_service(cluster: &Kubernetes) -> String {
 ///
 /// Returns the last line of each response, which is empty if there is none within ten seconds.
 pub(super) fn ask(cluster: &Kubernetes, pod: &Pod, targets: &[impl AsRef<str>]) -> Vec<String> {
-    let answers = cluster.kubectl(&["exec", &pod.name, "--", "sh", "-c", &requests(targets)]).unwrap();
+    let answers = cluster.kubectl(&["exec", &pod.name, "--", "sh", "-c", &requests(targets, 10)]).unwrap();
     answers.lines().map(str::to_owned).collect()
+}
+
+/// Whether a request from a pod gets a response within two seconds.
+pub(super) fn reaches(cluster: &Kubernetes, pod: &Pod, target: &str) -> bool {
+    let answer = cluster.kubectl(&["exec", &pod.name, "--", "sh", "-c", &requests(&[target], 2)]).unwrap();
+    !answer.trim().is_empty()
 }
 
 /// [`ask`] from a node or another host. `shell` starts a shell there.
 pub(super) fn ask_from(mut shell: Command, target: &str) -> String {
-    let output = shell.args(["-c", &requests(&[target])]).output().unwrap();
+    let output = shell.args(["-c", &requests(&[target], 10)]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn requests(targets: &[impl AsRef<str>]) -> String {
+fn requests(targets: &[impl AsRef<str>], timeout_seconds: u8) -> String {
     let request = |target: &_| {
         let (address, port) = AsRef::<str>::as_ref(target).rsplit_once(':').unwrap();
         // Not with the wget of busybox. It crashes, because a static program cannot look up names.
-        let request = format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 10 {address} {port}");
+        let request =
+            format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | busybox nc -w {timeout_seconds} {address} {port}");
         format!("echo \"$({request} | tail -n 1)\"\n")
     };
     targets.iter().map(request).collect()
