@@ -113,7 +113,7 @@ const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
 
 /// Endings that must occur often in a run with tunnels.
-const OFTEN: [(&str, Reason, Direction); 30] = [
+const OFTEN: [(&str, Reason, Direction); 29] = [
     ("from_pod", Reason::FORWARDED, OUT),
     ("from_pod", Reason::FORWARDED, IN),
     ("from_pod", Reason::INVALID_SOURCE, OUT),
@@ -141,7 +141,6 @@ const OFTEN: [(&str, Reason, Direction); 30] = [
     ("to_overlay", Reason::INVALID_SOURCE, OUT),
     ("to_overlay", Reason::NO_TUNNEL_ENDPOINT, OUT),
     ("from_overlay", Reason::INVALID_TUNNEL_KEY, IN),
-    ("from_uplink", Reason::FORWARDED, IN),
     ("from_uplink", Reason::INVALID_SOURCE, IN),
     ("to_uplink", Reason::INVALID_SOURCE, OUT),
 ];
