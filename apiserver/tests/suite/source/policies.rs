@@ -146,7 +146,7 @@ fn a_part_that_cannot_be_evaluated_fails_closed() {
         ),
         (
             "ingress:\n- fromRequires: [{matchLabels: {env: prod}}]",
-            "9:19",
+            "9:5",
             "denies all traffic",
             r#"{"subject":[],"ingress":[{"deny":true,"peers":null,"ports":null}],"egress":null}"#,
         ),
