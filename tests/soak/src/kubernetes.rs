@@ -27,8 +27,6 @@ const TESTS: &str =
     "sig-network && !Disruptive && Feature: isSubsetOf {NetworkPolicy, IPv6DualStack, Ingress}";
 /// They check how kube-proxy sets up the kernel's connection tracking, which Landbridge does not use.
 const TESTS_OF_KUBE_PROXY: &str = r"\[sig-network\] KubeProxy ";
-/// They configure the plugin `forward`, which the CoreDNS of the lab does not have.
-const TESTS_OF_COREDNS: &str = r"\[sig-network\] DNS configMap nameserver ";
 
 /// Run Kubernetes' own network tests against Landbridge
 ///
@@ -110,7 +108,7 @@ fn run_tests(
     let mut command = cluster.control_plane().command(program("ginkgo")?)?;
     command.args(["run", "--timeout=24h", "--json-report=report.json", "--output-dir"]).arg(folder);
     command.arg(format!("--procs={}", args.processes)).arg(format!("--label-filter={TESTS}"));
-    command.args([TESTS_OF_KUBE_PROXY, TESTS_OF_COREDNS].map(|regex| format!("--skip={regex}")));
+    command.arg(format!("--skip={TESTS_OF_KUBE_PROXY}"));
     command.args(args.focus.iter().map(|regex| format!("--focus={regex}")));
     command.args(args.skip.iter().map(|regex| format!("--skip={regex}")));
     command.args((!io::stdout().is_terminal()).then_some("--no-color"));
