@@ -14,10 +14,9 @@ use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{Keyspace, Node, Origin, RecordName};
-use tokio::net::lookup_host;
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::address_announcer::AddressAnnouncer;
@@ -54,9 +53,6 @@ const NODE_RECORD_TIMEOUT: Duration = Duration::from_mins(2);
 const NODE_RECORD_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the wait is logged.
 const NODE_RECORD_LOG_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Longest wait for the address of a store endpoint. The agent has to start without DNS, too.
-const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An agent whose interfaces, programs and sockets are ready. No task runs yet.
 pub struct Agent {
@@ -148,7 +144,7 @@ impl Agent {
             uplinks,
             policy_audit_mode: config.policy_audit_mode,
             localhost_node_ports: config.services.localhost_node_ports,
-            store: store_addresses(&config.store.endpoints).await,
+            store: store_addresses(&config.store.endpoints),
         };
         let inputs = Inputs {
             store_events: events_to_apply,
@@ -323,16 +319,10 @@ async fn update_readiness(mut view: NodeView, checks: ReadinessChecks) -> anyhow
     }
 }
 
-/// Returns the addresses of the store's endpoints. Omits names that DNS does not resolve in time.
-async fn store_addresses(endpoints: &[String]) -> BTreeSet<SocketAddr> {
-    let mut addresses = BTreeSet::new();
-    for url in endpoints {
-        let authority = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest).trim_end_matches('/');
-        if let Ok(Ok(found)) = timeout(DNS_TIMEOUT, lookup_host(authority)).await {
-            addresses.extend(found);
-        }
-    }
-    addresses
+/// Returns the endpoints of the store that are given by IP address.
+fn store_addresses(endpoints: &[String]) -> BTreeSet<SocketAddr> {
+    let authority = |url: &String| url.split_once("://").map_or(url.clone(), |(_, rest)| rest.to_owned());
+    endpoints.iter().filter_map(|url| authority(url).trim_end_matches('/').parse().ok()).collect()
 }
 
 /// Logs what the agent found on the node.
@@ -438,22 +428,5 @@ fn datapath_options(
         },
         sizes: config.map_sizes,
         attachment: config.attachment,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn the_store_is_known_by_address_and_by_name() {
-        let found =
-            store_addresses(&["https://[fd00::1]:2379/".to_owned(), "http://localhost:4001".to_owned()])
-                .await;
-        assert!(found.contains(&"[fd00::1]:2379".parse().unwrap()), "{found:?}");
-        assert!(
-            found.iter().any(|address| address.ip().is_loopback() && address.port() == 4001),
-            "{found:?}"
-        );
     }
 }
