@@ -93,7 +93,10 @@ impl Facts {
         let all = ListParams::default();
         let nodes = linux_nodes(client).await?;
         let daemon_sets = Api::<DaemonSet>::all(client.clone()).list(&all).await.map_err(api_error)?;
-        let agents = daemon_sets.iter().find(|found| found.name_any() == AGENTS);
+        // A tenant can use the same name in another namespace.
+        let agents = daemon_sets
+            .iter()
+            .find(|found| found.name_any() == AGENTS && found.namespace().as_deref() == Some(namespace));
         let installed_image = agents.and_then(|agents| {
             agents.spec.as_ref()?.template.spec.as_ref()?.containers.first()?.image.clone()
         });

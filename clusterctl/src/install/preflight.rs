@@ -86,8 +86,13 @@ pub(super) fn check_installed(facts: &Facts, namespace: &str, allows_downgrade: 
     if let Some(release) = &facts.helm_release {
         bail!("Helm has installed Landbridge as release {release}: use helm upgrade");
     }
-    if let Some(other) = facts.daemon_sets.get(AGENTS).filter(|other| *other != namespace) {
-        bail!("Landbridge is in namespace {other}: add --namespace {other}");
+    if let Some(other) = facts.daemon_sets.get(AGENTS).filter(|other| *other != namespace)
+        && facts.installed.is_none()
+    {
+        bail!(
+            "namespace {other} has a DaemonSet {AGENTS}: if you have installed Landbridge there, add --namespace {other}; \
+             otherwise delete it"
+        );
     }
     let (own, installed) =
         (env!("CARGO_PKG_VERSION"), facts.installed_version.as_deref().unwrap_or_default());
