@@ -1,7 +1,6 @@
 //! What `install` has to know about a Kubernetes cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use anyhow::{Context as _, ensure};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
@@ -132,8 +131,8 @@ impl Facts {
         let is_gone = node.is_some_and(|node| !self.nodes.iter().any(|found| found.name_any() == node));
         let host = values.get("k8sServiceHost").and_then(Value::as_str);
         let is_empty = host == Some("");
-        // A name is the choice of the user, and does not belong to a node.
-        let is_address = host.is_some_and(|host| host.parse::<IpAddr>().is_ok());
+        // Any other host, such as a load balancer, does not go with the node.
+        let is_of_node = host == values.get("apiserver").and_then(|apiserver| apiserver["address"].as_str());
         if is_gone && let Some(apiserver) = values.get_mut("apiserver").and_then(Value::as_object_mut) {
             apiserver.remove("node");
             apiserver.remove("address");
@@ -146,7 +145,7 @@ impl Facts {
                 apiserver.insert("address".to_owned(), next["address"].clone());
             }
         }
-        if (is_gone && is_address) || is_empty {
+        if (is_gone && is_of_node) || is_empty {
             values.remove("k8sServiceHost");
             values.remove("k8sServicePort");
         }
@@ -207,6 +206,7 @@ impl Facts {
             }
             Some(())
         };
+        let former_address = first.clone();
         refresh(node, first);
         other_nodes
             .retain_mut(|other| other.name != *node && refresh(&other.name, &mut other.address).is_some());
@@ -225,8 +225,17 @@ impl Facts {
             found > others,
             "apiserver.replicas: {replicas} replicas need as many nodes, and there are {found}"
         );
-        // The loss of one API server must not stop all replicas.
         let Apiserver { address, other_nodes, .. } = &values.apiserver;
+        // The apiserver has moved, probably because its former node is about to be removed.
+        let staying = self.api_servers.iter().filter(|(server, _)| *server != former_address);
+        if values.k8s_service_host == former_address
+            && *address != former_address
+            && let Some((server, port)) = staying.min_by_key(|(server, _)| server != address)
+        {
+            server.clone_into(&mut values.k8s_service_host);
+            values.k8s_service_port = u16::try_from(*port).unwrap_or(values.k8s_service_port);
+        }
+        // The loss of one API server must not stop all replicas.
         let is_api_server = |address: &String| self.api_servers.iter().any(|(server, _)| server == address);
         let nodes = || other_nodes.iter().map(|other| &other.address).chain([address]);
         let have_all = nodes().all(is_api_server);
@@ -466,6 +475,22 @@ mod tests {
     }
 
     #[test]
+    fn the_address_of_the_kubernetes_api_moves_with_the_apiserver() {
+        let address = |number: u8| format!("192.0.2.{number}");
+        let facts = Facts {
+            nodes: (1..=3).map(|number| node(&format!("a{number}"), &address(number), &json!({}))).collect(),
+            api_servers: (1..=3).map(|number| (address(number), 6443)).collect(),
+            ..Facts::default()
+        };
+        for (host, expected) in [(1, 3), (100, 100)] {
+            let given = json!({"apiserver": {"node": "a3"}, "k8sServiceHost": address(host)});
+            let mut values = Values::new(&[facts.values(), given]).unwrap();
+            facts.choose_nodes(&mut values).unwrap();
+            assert_eq!(values.k8s_service_host, address(expected));
+        }
+    }
+
+    #[test]
     fn a_lost_node_of_the_apiserver_is_replaced() {
         let apiserver = json!({"node": "a1", "address": "192.0.2.1"});
         let installed = json!({"apiserver": apiserver, "k8sServiceHost": "192.0.2.1", "devices": "eth0"});
@@ -477,8 +502,8 @@ mod tests {
         assert_eq!(facts.installed_layer(), installed);
         facts.nodes = vec![node("a2", "192.0.2.2", &json!({}))];
         assert_eq!(facts.installed_layer(), json!({"apiserver": {}, "devices": "eth0"}));
-        facts.installed = Some(json!({"apiserver": apiserver, "k8sServiceHost": "api.example"}));
-        assert_eq!(facts.installed_layer()["k8sServiceHost"], "api.example");
+        facts.installed = Some(json!({"apiserver": apiserver, "k8sServiceHost": "192.0.2.100"}));
+        assert_eq!(facts.installed_layer()["k8sServiceHost"], "192.0.2.100");
         assert_eq!(with_new_names(json!({"device": "eth0"})), json!({"devices": "eth0"}));
         // Another replica has the data.
         let others = json!([{"name": "a3", "address": "192.0.2.3"}, {"name": "a2", "address": "192.0.2.2"}]);
