@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::facts::Facts;
 use super::objects::{Change, apply, delete, is_kind};
-use super::rollout::{NAME_LABEL, POLL_INTERVAL, is_lost};
+use super::rollout::{NAME_LABEL, POLL_INTERVAL, is_lost, is_ready};
 use crate::kubernetes::api_error;
 
 const NAME: &str = "landbridge-check";
@@ -44,8 +44,10 @@ pub(super) async fn problems(
     if image == facts.installed_image {
         return Ok(Vec::new());
     }
-    let nodes =
-        facts.nodes.iter().filter(|node| !is_lost(node) && node.labels().contains_key("kubernetes.io/os"));
+    // Before the first installation, no node is Ready. Later, one that is not may be unable to start a pod.
+    let is_first = facts.installed_image.is_none();
+    let nodes = facts.nodes.iter().filter(|node| if is_first { !is_lost(node) } else { is_ready(node) });
+    let nodes = nodes.filter(|node| node.labels().contains_key("kubernetes.io/os"));
     let nodes: Vec<_> = nodes.map(ResourceExt::name_any).collect();
     print_line(format_args!("checking the nodes with the image {}", image.unwrap_or_default()))?;
     let namespace = objects[0].name_any();
