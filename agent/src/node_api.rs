@@ -96,10 +96,12 @@ impl Node for NodeService {
         let attachment = attachment(request.attachment)?;
         let pod = NamespacedName::new(&request.namespace, &request.pod)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let allocation =
-            timeout(wait, self.endpoints.allocate(attachment, pod.clone(), request.pod_uid)).await;
-        let allocation = allocation
-            .map_err(|_| self.timed_out(&format!("pod {pod} has no identity"), wait, IDENTITY_ADVICE))?;
+        let uid = request.pod_uid;
+        let with_uid = if uid.is_empty() { String::new() } else { format!(" with the UID {uid:?}") };
+        let allocation = timeout(wait, self.endpoints.allocate(attachment, pod.clone(), uid)).await;
+        let allocation = allocation.map_err(|_| {
+            self.timed_out(&format!("pod {pod}{with_uid} has no identity"), wait, IDENTITY_ADVICE)
+        })?;
         let allocation = allocation.map_err(|error| status(&error))?;
         Ok(Response::new(v1::AllocateEndpointResponse {
             addresses: allocation.addresses.iter().map(ToString::to_string).collect(),
