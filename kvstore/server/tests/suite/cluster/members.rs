@@ -73,10 +73,7 @@ fn a_leader_transfers_leadership_before_it_is_removed() {
         cluster.all_published().await;
         let (leader, follower) = (cluster.leader().await, cluster.follower().await);
         let (id, term) = (cluster.engine(leader).status().member_id, cluster.engine(leader).term());
-        wait_until_async("the removal", async || {
-            cluster.engine(follower).remove_member(id).await != Err(MemberError::Unhealthy)
-        })
-        .await;
+        when_healthy(async || cluster.engine(follower).remove_member(id).await).await.unwrap();
         assert!(cluster.engine(follower).term() > term);
         let reason = cluster.engine(leader).ended().await.unwrap();
         assert!(reason.contains("permanently removed"), "{reason}");
