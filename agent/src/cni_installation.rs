@@ -144,7 +144,7 @@ impl CniDirs {
 
     /// Returns a configuration that the container runtime would use instead of ours, unless ours is installed already.
     ///
-    /// Multus is none: it calls the plugin of the next configuration.
+    /// Multus is allowed: it calls the plugin of the next configuration.
     pub(crate) fn obstacle(&self) -> Option<String> {
         let first = self.first_configuration().ok()??;
         let is_installed = self.configuration.join(CONFIGURATION).exists();

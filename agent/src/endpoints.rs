@@ -177,7 +177,7 @@ impl Endpoints {
             match request {
                 PendingRequest::Allocate { reply, .. } if reply.is_closed() => {}
                 PendingRequest::Activate { reply, .. } if reply.is_closed() => {}
-                // Without all records, the node may have another `PodCIDR` by now.
+                // Wait for all records, because the `PodCIDR` may have changed.
                 PendingRequest::Allocate { attachment, pod, uid, reply } => {
                     match mesh.pod(&pod).filter(|found| mesh.is_complete() && has_uid(found, &uid)) {
                         Some(published) => {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two checks of a peer's config, addresses and certificates.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The renewal of a certificate needs two checks. One for 10 minutes has 200 s for it.
+/// A renewal needs two checks. The shortest certificates, of 10 minutes, leave 200 s for it.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// The intervals become longer with each group of this many peers.
 const GROUP_LEN: usize = 25;

@@ -59,7 +59,7 @@ impl Renewal {
             sleep_until(next).await;
             let started = Instant::now();
             next = started + CHECK_INTERVAL;
-            // Another replica may have written some meanwhile.
+            // Another replica may have written a request or an answer meanwhile.
             if self.is_publisher.has_changed().unwrap_or(true) {
                 (self.may_have_request, self.may_have_answer) = (true, true);
             }

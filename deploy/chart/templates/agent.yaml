@@ -33,7 +33,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
         # The profiles of container runtimes forbid to change kernel parameters and to enter network namespaces.
         appArmorProfile: {type: Unconfined}
-        # With SELinux, other containers may not write to the folders of their node.
+        # With SELinux, only this type may write to host paths.
         seLinuxOptions: {type: spc_t}
       containers:
         - name: agent

@@ -105,7 +105,7 @@ spec:
               labelSelector: {matchLabels: {app.kubernetes.io/name: landbridge-apiserver}}
       securityContext:
         seccompProfile: {type: RuntimeDefault}
-        # With SELinux, other containers may not write to the folders of their node.
+        # With SELinux, only this type may write to host paths.
         seLinuxOptions: {type: spc_t}
       containers:
         - name: apiserver

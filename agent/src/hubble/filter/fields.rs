@@ -23,7 +23,7 @@ const UNSUPPORTED: [(u32, &str); 11] = [
 /// Highest number of a field that is supported, apart from [`EXPERIMENTAL`].
 const LAST: u32 = 40;
 const EXPERIMENTAL: u32 = 999;
-/// A CEL expression costs as much time as so many other values.
+/// One CEL expression counts as this many values.
 const VALUES_PER_EXPRESSION: usize = 60;
 
 /// Fields with messages, and how many fields these have.

@@ -68,7 +68,7 @@ impl Type {
 /// Replaces fields of the flow by variables, and values of enums by numbers. Returns the fields.
 ///
 /// # Errors
-/// What is wrong, as advice for the user.
+/// Advice for the user, if a name or type is wrong or an operation is not supported.
 pub(super) fn check(tree: &mut IdedExpr, flow: &MessageDescriptor) -> Result<Vec<Field>, String> {
     let mut checker = Checker { flow, fields: Vec::new(), loop_variables: Vec::new() };
     match checker.type_of(tree, 0)? {
@@ -142,7 +142,7 @@ impl Checker<'_> {
         self.loop_variables.iter().find(|(variable, _)| variable == name).map(|(_, found)| found.clone())
     }
 
-    /// Returns what stands for a name such as `_flow.source.namespace` or `Verdict.DROPPED`.
+    /// Returns the replacement for a name such as `_flow.source.namespace` or `Verdict.DROPPED`.
     fn resolve(&mut self, names: &[&str], is_test: bool) -> Result<(Expr, Type), String> {
         let unknown = || format!("{} is unknown: use a field such as {FLOW}.verdict", names.join("."));
         match names {
