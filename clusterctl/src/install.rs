@@ -364,7 +364,7 @@ enum Owner {
 
 async fn owner(client: &Client, namespace: &str) -> anyhow::Result<Owner> {
     let found = Api::<Namespace>::all(client.clone()).get_opt(namespace).await.map_err(api_error)?;
-    Ok(match found {
+    Ok(match found.filter(|found| found.metadata.deletion_timestamp.is_none()) {
         None => Owner::None,
         Some(found) if found.labels().get(MANAGED_BY.0).is_some_and(|by| by == MANAGED_BY.1) => {
             Owner::Clusterctl
