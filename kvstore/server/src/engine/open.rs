@@ -294,12 +294,12 @@ impl Engine {
 
 /// Returns the shortest and the longest election timeout for openraft, in milliseconds.
 ///
-/// openraft's followers wait for the longest timeout, and then for a random one. So they stand for election 1 to
-/// 1.2 `election_timeout`s after the last heartbeat; in etcd, it is 1 to 2. Other members have to vote within the
+/// openraft's followers wait for the longest timeout, and then for a random one. So they stand for election 1.25 to
+/// 1.5 `election_timeout`s after the last heartbeat; in etcd, it is 1 to 2. Other members have to vote within the
 /// shortest timeout, which must also be longer than a heartbeat interval.
 fn raft_timeouts(election_timeout: u64, heartbeat: u64) -> (u64, u64) {
-    let shortest = (election_timeout * 2 / 5).max(heartbeat + 1);
-    (shortest, (election_timeout * 3 / 5).max(shortest + 1))
+    let shortest = (election_timeout / 2).max(heartbeat + 1);
+    (shortest, (election_timeout / 4 * 3).max(shortest + 1))
 }
 
 fn raft_config(options: &EngineOptions) -> Result<Config, OpenError> {
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn election_timeouts_are_longer_than_a_heartbeat_interval() {
-        assert_eq!(raft_timeouts(1000, 100), (400, 600));
+        assert_eq!(raft_timeouts(1000, 100), (500, 750));
         for (election_timeout, heartbeat) in [(2, 1), (50, 10), (100, 90), (3_600_000, 1)] {
             let (shortest, longest) = raft_timeouts(election_timeout, heartbeat);
             assert!(heartbeat < shortest && shortest < longest, "{election_timeout} {heartbeat}");
