@@ -52,7 +52,7 @@ fn a_missing_value_is_no_match() {
 
 #[test]
 fn wrong_and_expensive_expressions_are_errors() {
-    let deep = format!("{}true{}", "(".repeat(20), ")".repeat(20));
+    let deep = format!("{}true{}", "[".repeat(20), "]".repeat(20));
     let chain = format!("true{}", " == true".repeat(20));
     for (text, expected) in [
         ("_flow.verdict ==", "column"),
@@ -66,7 +66,7 @@ fn wrong_and_expensive_expressions_are_errors() {
         ("_flow.node_name.matches('a')", "matches is not available"),
         ("[1].all(a, [1].all(b, a == b))", "within another one"),
         ("size([1].map(a, a)) == 1", "a list needs values"),
-        (&deep, "column"),
+        (&deep, "CEL expression"),
         (&chain, "at most 16 levels"),
         (&" ".repeat(2000), "at most 1024 bytes"),
     ] {
