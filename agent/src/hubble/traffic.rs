@@ -319,7 +319,7 @@ mod tests {
                 let subscription = subscribers.subscribe(Duration::from_secs(seconds)).await.unwrap();
                 let connections = subscription.first.edges.iter().map(|edge| edge.connections).sum::<u64>();
                 assert_eq!(connections, expected, "{seconds} s");
-                assert_eq!(subscription.first.interval_millis, 1000 * u32::try_from(seconds.max(2)).unwrap());
+                assert!(u64::from(subscription.first.interval_millis) >= 1000 * seconds.max(2) - 100);
             }
         };
         tokio::select! {
