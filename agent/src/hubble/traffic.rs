@@ -319,7 +319,9 @@ mod tests {
                 let subscription = subscribers.subscribe(Duration::from_secs(seconds)).await.unwrap();
                 let connections = subscription.first.edges.iter().map(|edge| edge.connections).sum::<u64>();
                 assert_eq!(connections, expected, "{seconds} s");
-                assert!(u64::from(subscription.first.interval_millis) >= 1000 * seconds.max(2) - 100);
+                // The clock decides where the window begins, so it can be 2 s shorter or longer.
+                let millis = u64::from(subscription.first.interval_millis);
+                assert!(millis.abs_diff(1000 * seconds.max(2)) <= 2000, "{millis} ms for {seconds} s");
             }
         };
         tokio::select! {
