@@ -335,7 +335,7 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Deletes endpoints whose ADD did not finish before the previous agent ended. Only older versions save them.
+    /// Deletes an endpoint if the previous agent ended during its ADD. Only older versions save such endpoints.
     ///
     /// If the CNI plugin is still running, its next request fails with [`EndpointError::Unknown`] and it
     /// cleans up.

@@ -28,7 +28,7 @@ use records::Size;
 
 const FULL: Size = Size { clusters: 250, nodes: 4, endpoints: 1_000 };
 const QUICK: Size = Size { clusters: 10, nodes: 4, endpoints: 100 };
-/// The cluster whose objects a real apiserver publishes.
+/// A real apiserver publishes the objects of this cluster.
 const OWN_FULL: OwnSize = OwnSize { nodes: 4, namespaces: 20, services: 100, pods: 1_000 };
 const OWN_QUICK: OwnSize = OwnSize { nodes: 4, namespaces: 4, services: 12, pods: 120 };
 /// For the number of probes.

@@ -64,7 +64,7 @@ impl RemoteService {
         self.groups.iter().map(|(_, addresses)| addresses.len()).sum()
     }
 
-    /// Returns the names of the ports among `there` whose connections go to a port of this service.
+    /// Returns the names of the ports in `there` that send connections to a port of this service.
     ///
     /// As in Cilium, a port without a name matches all names. Here it does so only if both services have a single port, or if
     /// this one has no numbers to compare.

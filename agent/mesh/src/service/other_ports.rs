@@ -1,4 +1,4 @@
-//! Reports global services whose ports do not fit those in another cluster.
+//! Reports a global service if its ports do not match those in another cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use super::{Services, protocol_numbers};
 use crate::Problem;
 
 impl Services<'_> {
-    /// Finds clusters whose backends cannot be used for a port, because they have other ports.
+    /// Finds clusters that cannot serve a port, because their backends have other ports.
     pub(super) fn other_ports(
         &self,
         name: &NamespacedName,

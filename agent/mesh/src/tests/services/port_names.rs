@@ -1,4 +1,4 @@
-//! Ports whose names differ between a service and its backends.
+//! A service and its backends use different port names.
 
 use landbridge_kvstore_schema::{Backend, ClusterService, Ports, ServicePort};
 
