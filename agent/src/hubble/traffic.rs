@@ -144,7 +144,8 @@ impl TrafficReader {
 
     /// Counts the flows that are in the ring already.
     async fn start(&mut self, now: SystemTime) {
-        let begin = start_of_interval(now).checked_sub(MAX_HISTORY).unwrap_or(SystemTime::UNIX_EPOCH);
+        // An interval that has just ended is not complete yet, so the history ends before it.
+        let begin = start_of_interval(now.checked_sub(MAX_HISTORY + DELAY).unwrap_or(SystemTime::UNIX_EPOCH));
         let position = position_of(&self.ring, begin).await;
         let is_complete = self.ring.borrow().overwritten_since(begin) == 0;
         let first = self.ring.borrow().read(position..position + 1).entries.first().map(Entry::time);
@@ -305,28 +306,24 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_response_covers_the_past() {
-        let (ring, flows) = watch::channel(FlowRing::new(1 << 20));
-        let now = SystemTime::now();
-        ring.send_modify(|ring| {
-            for age in [50, 20, 20] {
-                ring.push(connection(now - Duration::from_secs(age)));
-            }
-        });
-        let pods = vec!["10.1.1.0/24".parse().unwrap()];
-        let (reader, subscribers) = TrafficReader::new(flows, ClusterName::new("a").unwrap(), pods);
-        let check = async {
+        // At any time of an interval.
+        for millis in [0, 100, 250, 1_999] {
+            let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000) + Duration::from_millis(millis);
+            let (ring, flows) = watch::channel(FlowRing::new(1 << 20));
+            ring.send_modify(|ring| {
+                for age in [50, 20, 20] {
+                    ring.push(connection(now - Duration::from_secs(age)));
+                }
+            });
+            let pods = vec!["10.1.1.0/24".parse().unwrap()];
+            let (mut reader, _) = TrafficReader::new(flows, ClusterName::new("a").unwrap(), pods);
+            reader.start(now).await;
             for (seconds, expected) in [(0, 0), (30, 2), (60, 3)] {
-                let subscription = subscribers.subscribe(Duration::from_secs(seconds)).await.unwrap();
-                let connections = subscription.first.edges.iter().map(|edge| edge.connections).sum::<u64>();
-                assert_eq!(connections, expected, "{seconds} s");
-                // The clock decides where the window begins, so it can be 2 s shorter or longer.
-                let millis = u64::from(subscription.first.interval_millis);
-                assert!(millis.abs_diff(1000 * seconds.max(2)) <= 2000, "{millis} ms for {seconds} s");
+                let first = reader.current.as_ref().unwrap().history(Duration::from_secs(seconds));
+                let connections = first.edges.iter().map(|edge| edge.connections).sum::<u64>();
+                let found = (connections, u64::from(first.interval_millis));
+                assert_eq!(found, (expected, 1000 * seconds.max(2)), "{seconds} s, after {millis} ms");
             }
-        };
-        tokio::select! {
-            never = reader.run() => never,
-            () = check => {}
         }
     }
 }
