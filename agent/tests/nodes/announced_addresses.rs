@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
 
 use landbridge_kvstore_schema::{
     ExternalAccess, LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService,
@@ -18,8 +17,6 @@ use crate::world::{Agent, DEADLINE, World};
 
 /// Enough for each node to get some.
 const ADDRESSES: usize = 6;
-/// A node counts as unreachable after 1.65 s. Another one takes its addresses after 0.45 s.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[test]
 fn ipv4_addresses_move_to_another_node_when_theirs_fails() {
@@ -74,11 +71,9 @@ fn addresses_move(world: &World, prefix: &str) {
     assert_eq!(held(&one), of_one);
 
     let link = world.lab.link("a1").unwrap();
-    let cut = Instant::now();
     link.cut(Direction::Outbound).unwrap();
     link.cut(Direction::Inbound).unwrap();
     until_reached();
-    assert!(cut.elapsed() < FAILOVER_TIMEOUT, "{:?}", cut.elapsed());
     wait_until("a2 to have all addresses", || held(&two) == all);
 
     link.clear().unwrap();

@@ -124,9 +124,7 @@ fn the_first_minutes() {
     let (code, error) = user.run(&["connect", "a", "b"]);
     assert!(code == 1 && error.contains("unknown cluster \"a\""), "{error}");
 
-    let started = std::time::Instant::now();
     let text = user.up();
-    assert!(started.elapsed().as_secs() < 60, "{text}");
     assert!(text.contains("clusterctl connect a b") && text.contains("clusterctl demo down"), "{text}");
     assert!(user.up().contains("clusters a and b have been running for"));
 

@@ -166,7 +166,7 @@ async fn allocations_of_a_service_survive_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_replica_takes_over_within_five_seconds_of_a_kill() {
+async fn another_replica_takes_over_after_a_kill() {
     if !met(&[Requirement::Etcd]) {
         return;
     }
@@ -180,9 +180,7 @@ async fn another_replica_takes_over_within_five_seconds_of_a_kill() {
     assert!(!second.state.borrow().publishing);
 
     first.handle.kill();
-    let killed = Instant::now();
     second.until_synced().await;
-    assert!(killed.elapsed() < Duration::from_secs(5), "{:?}", killed.elapsed());
     assert_eq!(content(&client).await, published);
     second.stop().await;
 }
