@@ -139,6 +139,19 @@ fn a_path_that_forwards_only_smaller_packets_is_reported() {
 }
 
 #[test]
+fn the_mtu_flag_applies_to_pods_and_to_routes_of_the_node() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+        return;
+    }
+    let world = World::start("set-mtu");
+    let agent = world.start_agent_with("a1", &["--mtu", "1300"]);
+    world.add_pod(&agent, "a1p1");
+    // The tunnel needs 50 bytes.
+    sh(&world.host("a1p1"), "ip link show eth0 | grep 'mtu 1250 '");
+    wait_until("the route to the other node", || agent.routes().contains("src 10.1.1.1 mtu 1250"));
+}
+
+#[test]
 fn unused_addresses_are_refused_at_once() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
         return;

@@ -1,7 +1,9 @@
 //! Several uplinks, port conflicts, and access from outside.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::thread;
+use std::time::Duration;
 
 use landbridge_kvstore_schema::{
     LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName, Protocol,
@@ -180,6 +182,55 @@ fn a_flood_of_half_open_connections_closes_no_node_port() {
     exchange().unwrap();
 }
 
+#[test]
+fn a_flood_of_udp_packets_closes_no_node_port() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+        return;
+    }
+    let world = World::start("flood-udp");
+    let (_one, two) = (world.start_agent("a1"), world.start_agent("a2"));
+    let (pod, backend) = (world.add_pod(&two, "a2p1"), world.host("a2p1"));
+    // It responds with the address that it sees, which shows the port of a flow on the node.
+    let server = backend.inside(|| UdpSocket::bind((pod, PORT))).unwrap().unwrap();
+    thread::spawn(move || {
+        while let Ok((_, from)) = server.recv_from(&mut [0; 1]) {
+            let _ = server.send_to(from.to_string().as_bytes(), from);
+        }
+    });
+    publish_service_with(&world, pod, Protocol::Udp);
+    let (node, wan) = (v4(&world.address("a1").to_string()), world.host("wan"));
+    let to = SocketAddr::from((node, 30_080));
+    let client = || wan.inside(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+    let source = |client: &UdpSocket| {
+        let mut response = [0; 32];
+        client.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        let len = client.send_to(b"?", to).and_then(|_| client.recv(&mut response)).ok()?;
+        Some(response[..len].to_vec())
+    };
+    let idle = client();
+    wait_until("a response", || source(&idle));
+    // The second request establishes the flow.
+    let before = wait_until("a second response", || source(&idle));
+
+    sh(&wan, "ip route add blackhole 198.18.0.0/15");
+    let raw =
+        wan.inside(|| socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW))).unwrap().unwrap();
+    for number in 0..FLOOD {
+        let source = Ipv4Addr::from_bits(v4("198.18.0.0").to_bits() + number);
+        sendto(&raw, &datagram(source, node, to.port()), SendFlags::empty(), &to).unwrap();
+    }
+    wait_until("a response to a new client", || source(&client()));
+    assert_eq!(wait_until("a response to the idle client", || source(&idle)), before);
+}
+
+/// An IPv4 packet with an empty UDP datagram, which needs no checksum.
+fn datagram(source: Ipv4Addr, destination: Ipv4Addr, port: u16) -> Vec<u8> {
+    const UDP: u8 = 17;
+    let header = [0x45, 0, 0, 0, 0, 0, 0, 0, 64, UDP, 0, 0];
+    let datagram = [999, port, 8, 0].map(u16::to_be_bytes);
+    [&header[..], &source.octets(), &destination.octets(), datagram.as_flattened()].concat()
+}
+
 /// An IPv4 packet with a TCP SYN. The kernel fills in the length and the checksum of the IP header.
 fn syn(source: Ipv4Addr, destination: Ipv4Addr, port: u16) -> Vec<u8> {
     const TCP: u8 = 6;
@@ -205,9 +256,13 @@ fn syn(source: Ipv4Addr, destination: Ipv4Addr, port: u16) -> Vec<u8> {
     .concat()
 }
 
-/// Publishes a service with a node port and this pod as backend.
 fn publish_service(world: &World, pod: Ipv4Addr) {
-    let (protocol, name) = (Protocol::Tcp, String::new());
+    publish_service_with(world, pod, Protocol::Tcp);
+}
+
+/// Publishes a service with a node port and this pod as backend.
+fn publish_service_with(world: &World, pod: Ipv4Addr, protocol: Protocol) {
+    let name = String::new();
     let backend = LocalBackend {
         node: None,
         ports: [(name.clone(), LocalBackendPort { protocol, port: PORT.try_into().unwrap() })].into(),

@@ -66,7 +66,7 @@ fn wrong_and_expensive_expressions_are_errors() {
         ("_flow.node_name.matches('a')", "matches is not available"),
         ("[1].all(a, [1].all(b, a == b))", "within another one"),
         ("size([1].map(a, a)) == 1", "a list needs values"),
-        (&deep, "CEL expression"),
+        (&deep, "recursion limit exceeded"),
         (&chain, "at most 16 levels"),
         (&" ".repeat(2000), "at most 1024 bytes"),
     ] {
