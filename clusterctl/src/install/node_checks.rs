@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ServiceAccount};
+use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec, ServiceAccount, Taint, Toleration};
 use kube::api::{DeleteParams, DynamicObject, ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, ResourceExt};
 use landbridge_output::print_line;
@@ -47,7 +47,7 @@ pub(super) async fn problems(
     // Before the first installation, no node is Ready. Later, one that is not may be unable to start a pod.
     let is_first = facts.installed_image.is_none();
     let nodes = facts.nodes.iter().filter(|node| if is_first { !is_lost(node) } else { is_ready(node) });
-    let nodes = nodes.filter(|node| node.labels().contains_key("kubernetes.io/os"));
+    let nodes = nodes.filter(|node| node.labels().contains_key("kubernetes.io/os") && tolerates(&spec, node));
     let nodes: Vec<_> = nodes.map(ResourceExt::name_any).collect();
     print_line(format_args!("checking the nodes with the image {}", image.unwrap_or_default()))?;
     let namespace = objects[0].name_any();
@@ -154,6 +154,26 @@ fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
     })
 }
 
+/// Whether a `DaemonSet` with this pod may use a node.
+fn tolerates(spec: &PodSpec, node: &Node) -> bool {
+    let is_tolerated = |taint: &Taint| {
+        let matches = |Toleration { key, operator, value, effect, .. }: &Toleration| {
+            let is_any_or = |field: &Option<String>, other: &str| {
+                field.as_deref().is_none_or(|field| field.is_empty() || field == other)
+            };
+            let [value, of_taint] = [value, &taint.value].map(|value| value.as_deref().unwrap_or_default());
+            is_any_or(key, &taint.key)
+                && is_any_or(effect, &taint.effect)
+                && (operator.as_deref() == Some("Exists") || value == of_taint)
+        };
+        // Kubernetes adds tolerations for the conditions of a node.
+        taint.key.starts_with("node.kubernetes.io/")
+            || taint.effect == "PreferNoSchedule"
+            || spec.tolerations.iter().flatten().any(matches)
+    };
+    node.spec.iter().filter_map(|spec| spec.taints.as_ref()).flatten().all(is_tolerated)
+}
+
 /// Returns the problems that a pod has found, or `None` if it has not ended.
 fn outcome(pod: &Pod) -> Option<Vec<String>> {
     let status = pod.status.as_ref()?;
@@ -200,6 +220,26 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn nodes_with_other_taints_are_not_checked() {
+        let taints = json!([
+            {"key": "gpu", "value": "big", "effect": "NoSchedule"},
+            {"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"},
+        ]);
+        let node = serde_json::from_value(json!({"spec": {"taints": taints}})).unwrap();
+        for (toleration, expected) in [
+            (json!({"operator": "Exists"}), true),
+            (json!({"key": "gpu", "value": "big"}), true),
+            (json!({"key": "gpu", "value": "small"}), false),
+            (json!({"key": "gpu", "operator": "Exists", "effect": "NoExecute"}), false),
+            (json!({"key": "spot", "operator": "Exists"}), false),
+        ] {
+            let spec =
+                serde_json::from_value(json!({"containers": [], "tolerations": [toleration]})).unwrap();
+            assert_eq!(tolerates(&spec, &node), expected, "{toleration}");
+        }
+    }
 
     #[test]
     fn the_state_of_a_pod_becomes_problems() {

@@ -188,7 +188,10 @@ fn missing(goal: Goal, observed: &Observed) -> Option<String> {
             if !is_available {
                 return Some("the apiserver starts".to_owned());
             }
-            let not_ready = observed.nodes.iter().filter(|node| !is_ready(node) && !is_lost(node));
+            // A node with a taint that the agents do not tolerate has none.
+            let agents = observed.pods("landbridge-agent", false);
+            let has_agent = |node: &&Node| agents.iter().any(|pod| is_on(pod, node));
+            let not_ready = observed.nodes.iter().filter(has_agent).filter(|node| !is_ready(node));
             let not_ready: Vec<_> = not_ready.map(ResourceExt::name_any).collect();
             let nodes =
                 (!not_ready.is_empty()).then(|| format!("nodes are not Ready: {}", not_ready.join(", ")));
@@ -228,9 +231,12 @@ fn readiness(node: &Node) -> Option<&str> {
     conditions.iter().find(|condition| condition.type_ == "Ready").map(|condition| condition.status.as_str())
 }
 
+fn is_on(pod: &Pod, node: &Node) -> bool {
+    pod.spec.as_ref().is_some_and(|spec| spec.node_name == node.metadata.name)
+}
+
 fn is_on_lost_node(pod: &Pod, nodes: &[Node]) -> bool {
-    let name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
-    nodes.iter().any(|node| node.metadata.name.as_ref() == name && is_lost(node))
+    nodes.iter().any(|node| is_on(pod, node) && is_lost(node))
 }
 
 /// Explains why a pod is not ready.
@@ -280,7 +286,7 @@ mod tests {
         let node = json!({"metadata": {"name": "a1"}, "status": {"conditions": [{"type": "Ready", "status": ready}]}});
         Observed {
             apiserver: serde_json::from_value(apiserver).unwrap(),
-            pods: vec![pod("landbridge-apiserver", "a1")],
+            pods: vec![pod("landbridge-apiserver", "a1"), pod("landbridge-agent", "a1")],
             agents: serde_json::from_value(agents).unwrap(),
             nodes: vec![serde_json::from_value(node).unwrap()],
         }
@@ -298,6 +304,13 @@ mod tests {
         // Only the lost node has the new version.
         observed.agents.as_mut().unwrap().status.as_mut().unwrap().updated_number_scheduled = Some(1);
         assert_eq!(missing(Goal::Running, &observed).as_deref(), Some("agents are ready on 0 of 1 nodes"));
+    }
+
+    #[test]
+    fn a_node_without_an_agent_need_not_be_ready() {
+        let mut observed = observed(1, (0, 0), false);
+        observed.pods.pop();
+        assert_eq!(missing(Goal::Running, &observed), None);
     }
 
     #[test]

@@ -136,7 +136,7 @@ fn operand(tokens: &mut Tokens, context: &Value) -> anyhow::Result<Value> {
         Some(Token::Word(number)) if number.parse::<i64>().is_ok() => Ok(serde_json::from_str(&number)?),
         Some(Token::Text(text)) => Ok(text.into()),
         Some(Token::Word(path)) => {
-            let pointer = path.replace('.', "/");
+            let pointer = path.trim_end_matches('.').replace('.', "/");
             context.pointer(&pointer).cloned().with_context(|| format!("there is no value {path}"))
         }
         Some(Token::Open) => {

@@ -27,7 +27,17 @@ spec:
       priorityClassName: {{ toJson .Values.priorityClassName }}
       hostNetwork: true
       nodeSelector: {kubernetes.io/os: linux}
-      tolerations: {{ toJson .Values.tolerations }}
+      tolerations:
+        {{- if .Values.cleanup }}
+        # A node may have got a taint after its agent started.
+        - {operator: Exists}
+        {{- else }}
+        # A node is not Ready until its agent runs.
+        - {key: node.kubernetes.io/not-ready, operator: Exists}
+        {{- range .Values.tolerations }}
+        - {{ toJson . }}
+        {{- end }}
+        {{- end }}
       terminationGracePeriodSeconds: 10
       securityContext:
         seccompProfile: {type: RuntimeDefault}
