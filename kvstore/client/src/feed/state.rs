@@ -29,7 +29,7 @@ pub(crate) enum Change {
 }
 
 impl Change {
-    fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         match self {
             Self::Put(key_value) => key_value.mod_revision,
             Self::Delete { revision, .. } => *revision,
@@ -153,8 +153,10 @@ impl FeedState {
                     self.relist(true);
                     return Vec::new();
                 }
-                self.failures = 0;
-                self.interrupted = false;
+                // A watch begins with changes that were delivered before, and may fail right after them.
+                if changes.iter().any(|change| change.revision() > self.reached) {
+                    (self.failures, self.interrupted) = (0, false);
+                }
                 self.changes(changes)
             }
             Input::Progress { header, requested } => self.progress(header, requested),

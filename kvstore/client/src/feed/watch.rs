@@ -30,6 +30,8 @@ pub(crate) struct Watch {
     connection: Arc<Connection>,
     prefix: String,
     range: KeyRange,
+    /// The first revision that the receiver needs.
+    from: i64,
     /// Time without messages until the next progress request.
     quiet_time: Duration,
     /// Value of `quiet_time` after the first message.
@@ -48,9 +50,11 @@ impl Watch {
         from: i64,
         silence: Duration,
     ) -> Result<Self, ClientError> {
+        // etcd does not answer progress requests for a watch that starts after its current revision. So a watch on an
+        // idle store would look broken, if it did not start one revision earlier.
         let options = WatchOptions::new()
             .with_range(range.end.clone())
-            .with_start_revision(from)
+            .with_start_revision((from - 1).max(1))
             .with_progress_notify();
         let send = |connection: Arc<Connection>| {
             let (mut watch, options) = (connection.watch.clone(), options.clone());
@@ -65,6 +69,7 @@ impl Watch {
             connection,
             prefix,
             range,
+            from,
             quiet_time: FIRST_PROGRESS_REQUEST,
             silence,
         })
@@ -87,8 +92,13 @@ impl Watch {
         match input {
             Ok((input, skipped)) => {
                 requests.note_skipped(&self.prefix, &skipped);
-                // The confirmation of the watch does not show that the store sends events.
-                if !matches!(input, Input::Watching(_)) {
+                // Until the receiver has got an event, it does not know that an interruption is over.
+                let is_event = match &input {
+                    Input::Watching(_) => false,
+                    Input::Changes(_, changes) => changes.iter().any(|change| change.revision() >= self.from),
+                    _ => true,
+                };
+                if is_event {
                     self.quiet_time = self.silence;
                 }
                 Ok(input)

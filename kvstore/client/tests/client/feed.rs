@@ -11,6 +11,7 @@ use crate::view::View;
 scenarios! {
     existing_keys_come_before_synced_and_changes_after_it,
     idle_feed_reports_progress,
+    feed_of_a_store_without_writes_is_not_interrupted,
     feed_reports_progress_at_the_requested_interval,
     feed_resumes_after_a_restart_without_a_list,
     compaction_during_an_outage_needs_a_list,
@@ -57,6 +58,15 @@ async fn idle_feed_reports_progress(kind: Kind) {
     view.until("the list", |view| view.synced == 1).await;
     let other = client.put("other", "", None).await.unwrap();
     view.until("progress", |view| view.progress >= other).await;
+}
+
+async fn feed_of_a_store_without_writes_is_not_interrupted(kind: Kind) {
+    let store = Store::start(kind).await;
+    let client = store.client();
+    let last = client.put("k/a", "", None).await.unwrap();
+    let mut view = View::of(client.feed("k/"));
+    view.until("progress or an interruption", |view| view.progress == last || view.interrupted > 0).await;
+    assert_eq!((view.interrupted, view.upserts.len()), (0, 1));
 }
 
 async fn feed_reports_progress_at_the_requested_interval(kind: Kind) {
