@@ -33,22 +33,22 @@ impl KubernetesObjects {
         let mut written: BTreeMap<ClusterName, (PeerSummary, Instant)> = BTreeMap::new();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut checked = Instant::now();
+        let (mut existing, mut checked) = (BTreeSet::new(), Instant::now());
         loop {
             ticks.tick().await;
-            let states = if *is_publisher.borrow() { states.borrow().clone() } else { BTreeMap::new() };
+            let mut states = if *is_publisher.borrow() { states.borrow().clone() } else { BTreeMap::new() };
             written.retain(|name, _| states.contains_key(name));
-            if !written.is_empty() && checked.elapsed() >= CHECK_INTERVAL {
+            let is_due = checked.elapsed() >= CHECK_INTERVAL;
+            if states.keys().any(|name| is_due || !existing.contains(name.as_str())) {
                 checked = Instant::now();
-                if let Ok(Some(objects)) = self.list_peers().await {
-                    let current: BTreeSet<_> = objects
-                        .iter()
-                        .filter(|object| has_current_status(object))
-                        .map(ResourceExt::name_any)
-                        .collect();
-                    written.retain(|name, _| current.contains(name.as_str()));
-                }
+                // The copy of the records reports why there are no objects.
+                let Ok(Some(objects)) = self.list_peers().await else { continue };
+                existing = objects.iter().map(ResourceExt::name_any).collect();
+                let current = objects.iter().filter(|object| has_current_status(object));
+                let current: BTreeSet<_> = current.map(ResourceExt::name_any).collect();
+                written.retain(|name, _| current.contains(name.as_str()));
             }
+            states.retain(|name, _| existing.contains(name.as_str()));
             for (name, state) in states {
                 let now = Instant::now();
                 let summary = PeerSummary::new(&state.borrow(), now);
@@ -60,7 +60,6 @@ impl KubernetesObjects {
                 }
                 match self.write_status(&name, &summary, &recorder).await {
                     Ok(()) => drop(written.insert(name, (summary, now))),
-                    // The copy of the record reports why there is no object.
                     Err(error) => debug!(error = format!("{error:#}"), "will retry"),
                 }
             }
