@@ -169,7 +169,7 @@ impl Agent {
 
         let resolver = FlowResolver::new(view.clone(), cidr.router());
         let (recorder, hubble) =
-            hubble(&config, &view, faults, cidr, &connected, &mut registry).await?.unzip();
+            hubble(&config, &view, faults.clone(), cidr, &connected, &mut registry).await?.unzip();
         let (monitor, flows, audited) =
             Monitor::new(events, resolver, recorder, config.policy_audit_mode, config.events_per_second);
         let (certificate_renewal, certificate_request) = certificate_renewal(&config, &client).unzip();
@@ -178,6 +178,7 @@ impl Agent {
             certificate: config.store.tls.map(CertificateState::new),
             view: view.clone(),
             health,
+            faults,
             audited: config.policy_audit_mode.then_some(audited),
             maps: MapPressure::new(usage, config.map_sizes)?,
         };

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join;
 use landbridge_agent_mesh::NodeRef;
 use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
 use landbridge_daemon::chain;
@@ -23,6 +24,7 @@ use tracing::{info, warn};
 
 use crate::certificate::CertificateState;
 use crate::datapath_writer::DatapathStats;
+use crate::faults::FaultClient;
 use crate::health::Health;
 use crate::map_pressure::MapPressure;
 use crate::view::{NodeView, QueryError};
@@ -58,6 +60,7 @@ pub(crate) struct Reporter {
 pub(crate) struct ReportSources {
     pub(crate) view: NodeView,
     pub(crate) health: watch::Receiver<Health>,
+    pub(crate) faults: FaultClient,
     /// Packets that audit mode forwarded although policies deny them. `None` without audit mode.
     pub(crate) audited: Option<watch::Receiver<u64>>,
     pub(crate) maps: MapPressure,
@@ -107,17 +110,19 @@ impl Reporter {
     }
 
     async fn report(&mut self) {
-        let mut stats = match timeout(QUERY_TIMEOUT, self.sources.view.datapath_stats()).await {
-            Ok(Ok(stats)) => stats,
-            Ok(Err(QueryError::Stopping)) => return,
-            Ok(Err(error)) => return self.withdraw(&chain(&error)),
+        let queries = join(self.sources.view.datapath_stats(), self.sources.faults.list());
+        let (mut stats, faults) = match timeout(QUERY_TIMEOUT, queries).await {
+            Ok((Ok(stats), Ok(faults))) => (stats, faults),
+            Ok((Err(QueryError::Stopping), _) | (_, Err(_))) => return,
+            Ok((Err(error), _)) => return self.withdraw(&chain(&error)),
             Err(_) => return self.withdraw("the reconciler does not respond"),
         };
         let unwritten = match self.sources.maps.update(&mut stats.maps).await {
             Ok(unwritten) => unwritten,
             Err(error) => return self.withdraw(&chain(&error)),
         };
-        let mut report = NodeReport { unwritten, ..self.sources.report(stats) };
+        let faults = faults.into_iter().filter_map(|active| Some(active.fault?.id)).collect();
+        let mut report = NodeReport { unwritten, faults, ..self.sources.report(stats) };
         self.latest.send_replace(Some(report.clone()));
         let nodes = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
         report.limit_paths();
@@ -191,6 +196,7 @@ impl ReportSources {
             unwritten: BTreeMap::new(),
             problems: status.problems.to_vec(),
             failovers: BTreeMap::clone(&status.failovers),
+            faults: Vec::new(),
             policy_audit_mode: self.audited.is_some(),
             audited: self.audited.as_ref().map_or(0, |audited| *audited.borrow()),
             certificate_request: self

@@ -155,6 +155,11 @@ This takes less than a second after a start. If it remains, look at the log of t
 
 Set --node of the agent to the name of the node, or add the node."
 
+    DRILL "M0311" Nodes "no drill disturbs the traffic"
+    "`clusterctl drill run` has injected a fault. It may be the cause of other problems.
+
+The fault ends with the drill, or at most a minute after that program has lost its connection to the cluster."
+
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Changes in the other cluster do not arrive. Traffic to it continues as long as its nodes respond.
 

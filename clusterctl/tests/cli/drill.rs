@@ -60,10 +60,13 @@ fn a_drill_measures_a_failover_and_always_ends_its_fault() {
     // Ctrl-C ends the fault at once.
     let mut drill = start(&user, &["--kill=b"]);
     assert!(!is_over(&user));
+    let is_in_status = || user.run(&["status"]).1.contains("a drill is running");
+    wait_until("status to show the drill", is_in_status);
     let id = drill.process.id().to_string();
     assert!(Command::new("kill").args(["-INT", &id]).status().unwrap().success());
     assert_eq!(drill.process.wait().unwrap().code(), Some(130));
     assert!(is_over(&user));
+    wait_until("status to show its end", || !is_in_status());
 
     // If the program dies, its lease ends the fault.
     drop(start(&user, &["--kill=b"]));

@@ -1,6 +1,6 @@
 //! Derives the problems of a cluster from its status, one sentence each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_apiserver_api::checks::{self, Check};
 use landbridge_kvstore_schema::{ClusterName, MapUsage, ObjectName, Validity};
@@ -69,6 +69,9 @@ pub(super) fn problems(snapshot: &StatusSnapshot) -> Problems {
     if snapshot.nodes.is_empty() {
         problems.push(&checks::NO_NODE, "the cluster has no node; add a Node to its manifests");
     }
+    let faults: BTreeSet<_> = snapshot.reports.values().flat_map(|report| &report.faults).collect();
+    let describe = |id| format!("a drill is running: nodes lose or delay packets on purpose (fault {id})");
+    problems.extend(&checks::DRILL, faults.into_iter().map(describe));
     node_problems(snapshot, &mut problems);
     for (name, peer) in &snapshot.peers {
         peer_problems(snapshot, name, peer, &mut problems);

@@ -123,6 +123,7 @@ fn each_problem_is_reported() {
         "agent's certificate for the store expires in 100",
     );
     only(|snapshot| snapshot.reports.clear(), "node n1: its agent does not report");
+    only(|snapshot| report(snapshot).faults = vec!["drill-1".to_owned()], "a drill is running");
     only(|snapshot| report(snapshot).policy_audit_mode = true, "node n1: policies are in audit mode");
     let rejects = "BPF map policy has 901 of 1000 entries, and rejects new entries when it is full";
     only(|snapshot| report(snapshot).maps = vec![policy_map(901)], rejects);

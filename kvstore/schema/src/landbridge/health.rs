@@ -37,6 +37,9 @@ pub struct NodeReport {
     /// Global services whose preferred clusters do not get all new connections from this node. Not more than a few.
     #[serde(skip_serializing_if = "is_default")]
     pub failovers: BTreeMap<NamespacedName, FailoverReport>,
+    /// IDs of the faults that the node injects for drills.
+    #[serde(skip_serializing_if = "is_default")]
+    pub faults: Vec<String>,
     /// In audit mode, traffic that policies would deny is reported but not dropped.
     pub policy_audit_mode: bool,
     /// Number of policy verdicts in audit mode that would have denied traffic, since the agent started: one
