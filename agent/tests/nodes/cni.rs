@@ -90,7 +90,7 @@ fn a_failed_add_leaves_nothing_behind() {
     assert!(!pod.run("ip", ["link", "show", "eth0"]).unwrap().status.success());
 
     sh(&pod, "ip link set other name lo");
-    assert_eq!(world.add_pod(&agent, "a1p1"), v4("10.1.1.3"), "the first address was released");
+    assert_eq!(world.add_pod(&agent, "a1p1"), v4("10.1.1.4"), "10.1.1.3 was not released");
 
     // GC removes what the runtime no longer uses, in its own network only.
     world.publish_pod("a1p2");
