@@ -40,7 +40,7 @@ use std::sync::Arc;
 use landbridge_bpf_maps::{KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict};
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, IpPrefix, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy,
-    RecordError, Selector,
+    PolicyPeer, PolicyRule, RecordError, Selector,
 };
 
 use crate::records::{Records, own_record};
@@ -161,6 +161,21 @@ impl Policies {
     /// Whether rules need the address of a pod of this cluster. `labels` are those of its identity.
     pub(crate) fn need_address_of(&self, labels: &Labels, pod: &LocalPod) -> bool {
         self.by_address.values().any(|policy| peer_addresses::include(policy, labels, pod))
+    }
+
+    /// Whether the labels of an identity matter for the rules of this node, as of the last [`Policies::rule_sets_of`].
+    ///
+    /// `is_own`: it is an identity of this cluster.
+    pub(crate) fn need_labels_of(&self, identity: NumericIdentity, labels: &Labels, is_own: bool) -> bool {
+        let names = self.selected.values().flat_map(|selected| &selected.names);
+        let policies = names.filter_map(|name| self.records.get(name));
+        let rules = policies.flat_map(|policy| policy.ingress.iter().chain(&policy.egress).flatten());
+        // A rule for whole clusters names no identities.
+        let selects = |peer: &PolicyPeer| matches!(peer, PolicyPeer::Pods(pods) if selector::clusters(pods).is_none() && pods.selects(labels));
+        self.subjects.values().any(|subject| subject.identity == identity)
+            || self.receivers.contains(identity)
+            || (is_own && self.by_address.values().any(peer_addresses::selects_pods))
+            || rules.filter_map(PolicyRule::own_peers).flatten().any(selects)
     }
 
     /// Whether egress rules depend on the addresses of pods.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | address of a pod on another node | its entry in the ipcache |
 //! | backends of a service | its frontends |
+//! | identity that no rule of this node selects, and no pod of this node has | nothing |
 //! | shares of traffic | the frontends of all services |
 //! | shares of backends that have just become healthy | the frontends of their service |
 //! | another one | everything |
@@ -95,8 +96,9 @@ impl Mesh {
             RecordName::Service(service) => {
                 services.insert(service.clone());
             }
-            RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) => {}
-            RecordName::Ip(_) | RecordName::Node(_) | RecordName::Identity(_) => self.recompute(),
+            // Only policies depend on identities, see `is_in_rules`.
+            RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) | RecordName::Identity(_) => {}
+            RecordName::Ip(_) | RecordName::Node(_) => self.recompute(),
         }
     }
 
@@ -111,6 +113,14 @@ impl Mesh {
             RecordName::Ip(ip) => {
                 let owner = self.peers.get(cluster).and_then(|peer| peer.records.ips().get(ip));
                 owner.is_some_and(|owner| self.policies.depend_on(owner.identity, owner.named_ports()))
+            }
+            // During the first list, it would be checked for all identities in vain.
+            RecordName::Identity(identity) if !self.needs_everything() => {
+                let is_own = *cluster == self.local.cluster;
+                let records =
+                    if is_own { Some(&self.own) } else { self.peers.get(cluster).map(|peer| &peer.records) };
+                let labels = records.and_then(|records| records.identities().get(identity));
+                labels.is_some_and(|labels| self.policies.need_labels_of(*identity, labels, is_own))
             }
             _ => false,
         }

@@ -103,6 +103,11 @@ impl Receivers {
         })
     }
 
+    /// Whether pods with this identity have one of the ports.
+    pub(super) fn contains(&self, identity: NumericIdentity) -> bool {
+        self.by_name.values().any(|identities| identities.contains_key(&identity))
+    }
+
     /// Whether rules depend on the addresses of pods.
     pub(super) fn has_addresses(&self) -> bool {
         self.by_name.values().flat_map(BTreeMap::values).any(|ports| matches!(ports, Ports::ByAddress(_)))

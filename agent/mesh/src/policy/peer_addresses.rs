@@ -15,7 +15,12 @@ use crate::ipcache::is_single;
 
 /// Whether the policy has such peers.
 pub(super) fn are_needed(policy: &Policy) -> bool {
-    rules(policy).any(|rule| !rule.services.is_empty()) || selectors(policy).next().is_some()
+    rules(policy).any(|rule| !rule.services.is_empty()) || selects_pods(policy)
+}
+
+/// Whether a rule has a label that identities leave out.
+pub(super) fn selects_pods(policy: &Policy) -> bool {
+    selectors(policy).next().is_some()
 }
 
 /// Whether a rule is about the backends of a service.

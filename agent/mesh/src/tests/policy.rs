@@ -370,6 +370,24 @@ proptest! {
         }
     }
 
+    /// Identities come, change and go. Only those that rules need cause a new computation.
+    #[test]
+    fn writes_for_identities_lead_to_the_same_maps(
+        changes in vec((select(IDENTITIES.to_vec()), option::of(any_labels())), 1..20),
+        policies in vec(any_policy(), 0..3),
+    ) {
+        let (mut mesh, mut actual) = (mesh_with(&[], &policies), MapContents::default());
+        for ((cluster, index), labels) in changes {
+            let (key, value) = identity_record(cluster, index, &pairs(labels.unwrap_or_default()));
+            mesh.apply(&key, labels.and(Some(&value[..]))).unwrap();
+            let expected = mesh.clone().desired();
+            for write in mesh.writes(&actual) {
+                actual.apply(&write);
+            }
+            prop_assert_eq!(&actual, &expected, "{}", key);
+        }
+    }
+
     /// After changes, the contents are the same as in a new mesh with the final records.
     #[test]
     fn changes_lead_to_the_same_contents_as_a_new_mesh(

@@ -23,6 +23,19 @@ fn cart_and_web(policies: &[Policy]) -> Mesh {
 }
 
 #[test]
+fn an_identity_that_no_rule_selects_causes_no_computation() {
+    let carts = selector(vec![expression("app", LabelOperator::In, &["cart"])]);
+    let mut mesh = cart_and_web(&[ingress(vec![allow(vec![PolicyPeer::Pods(carts)])])]);
+    mesh.desired();
+    for cluster in ["a", "b"] {
+        put(&mut mesh, &identity_record(cluster, 7, &[("app", "other")])).unwrap();
+        assert!(!mesh.needs_everything(), "{cluster}");
+    }
+    put(&mut mesh, &identity_record("b", 8, &[("app", "cart")])).unwrap();
+    assert!(mesh.needs_everything());
+}
+
+#[test]
 fn selectors_for_whole_clusters_need_one_rule_each() {
     let of = |operator, values: &[&str]| {
         PolicyPeer::Pods(selector(vec![expression(&format!("k8s:{CLUSTER_LABEL}"), operator, values)]))
