@@ -112,7 +112,7 @@ pub struct Args {
     )]
     token: Option<PathBuf>,
 
-    /// Network interfaces that lead to other nodes or to the outside, at most four [default: all with a route]
+    /// Network interfaces that lead to other nodes or to the outside: at most four, separated by commas [default: all with a route]
     ///
     /// Pods reach the outside with the interface's address, and services answer there. You can also give an IP address
     /// of the node. The agent then finds the uplinks itself, and uses this address on the interface that has it.
@@ -244,9 +244,10 @@ pub struct Args {
 /// Settings for services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::Args)]
 pub struct ServiceArgs {
-    /// Translate the packets of pods to services, not their sockets (Cilium: `socketLB.hostNamespaceOnly`)
+    /// Choose backends at `connect()` only for programs of the node; for pods, do it in their packets
     ///
-    /// Service meshes with sidecars, such as Istio, need it: their proxies have to see the address of the service.
+    /// As `socketLB.hostNamespaceOnly` in Cilium. Service meshes with sidecars, such as Istio, need it: their proxies have
+    /// to see the address of the service.
     #[arg(long, env = "LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY", help_heading = "Network")]
     pub host_sockets_only: bool,
     /// Serve node ports at the loopback addresses, too, for programs on the node
@@ -298,7 +299,7 @@ struct HubbleArgs {
         help_heading = "Hubble"
     )]
     hubble_buffer: u16,
-    /// Largest number of flows per second and CPU. Further ones are missing in the output and in the metrics `hubble_*`
+    /// Largest number of flows per second and CPU. Further ones are missing in Hubble, its metrics and `monitor`
     #[arg(
         long,
         env = "LANDBRIDGE_AGENT_EVENTS_PER_SECOND",

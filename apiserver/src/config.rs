@@ -164,7 +164,7 @@ pub struct ServeArgs {
     pub listen: SocketAddr,
     /// URL where agents and other clusters reach the store (repeatable, or separated by commas)
     ///
-    /// Required without --replicas. With it, the default has the host of this replica's URL and the port of --listen.
+    /// A single apiserver needs it. With --replicas, the default is the host of this replica and the port of --listen.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_ADVERTISE",
@@ -221,10 +221,10 @@ pub struct ServeArgs {
         help_heading = "Store"
     )]
     pub certificate_listen: Option<SocketAddr>,
-    /// Longest validity of a certificate, such as 24h [default: a year, 90 days for connected clusters, and 30 days for
-    /// agents on Kubernetes]
+    /// Longest validity of a certificate, such as 24h [default: 90 days for connected clusters, 30 days for agents on
+    /// Kubernetes, a year for all others]
     ///
-    /// It only shortens the defaults, to at least 10m. Certificates are renewed when two thirds of the time are over.
+    /// It only shortens the defaults. Less than 10m is refused. Certificates are renewed when two thirds of the time are over.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_CERTIFICATE_VALIDITY",

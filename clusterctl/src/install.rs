@@ -80,7 +80,7 @@ struct Settings {
     /// Continue even if the checks find problems, and start no pods for checks
     #[arg(long)]
     ignore_problems: bool,
-    /// Longest time for the checks and for --wait. Afterwards, Kubernetes continues without clusterctl
+    /// Longest time for the checks and --wait together. If it ends during --wait, Kubernetes continues without clusterctl
     #[arg(long, value_name = "TIME", default_value = "5m")]
     timeout: humantime::Duration,
 }

@@ -87,7 +87,7 @@ struct Weight {
     /// Return to the weights of the Service
     #[arg(long)]
     reset: bool,
-    /// Show how new connections are distributed, until that follows from the weights
+    /// Show how new connections are distributed, until each share is within 5 percentage points of its weight, or Ctrl-C
     #[arg(short, long, conflicts_with = "reset")]
     watch: bool,
     /// Only check whether all clusters accept the weights

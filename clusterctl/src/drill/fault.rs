@@ -35,10 +35,10 @@ pub(crate) struct FaultArgs {
     /// Lose all packets between two clusters; with --one-way only those from the first to the second
     #[arg(long, value_name = "CLUSTER:CLUSTER")]
     cut: Option<Link>,
-    /// Lose a share of all packets to and from a cluster or a node, or between two clusters
+    /// Lose a share of all packets to and from a cluster (b=5%) or a node (b/node1=5%), or between two clusters (a:b=5%)
     #[arg(long, value_name = "WHERE=PERCENT")]
     loss: Option<At<Percent>>,
-    /// Delay all packets to a cluster or a node, or from one cluster to another
+    /// Delay all packets to a cluster (b=100ms) or a node (b/node1=100ms), or between two clusters (a:b=100ms)
     #[arg(long, value_name = "WHERE=DURATION")]
     delay: Option<At<Delay>>,
     /// Delay all packets to the backends of the service in a cluster

@@ -52,7 +52,7 @@ pub(crate) struct Run {
     /// With --cut, --loss or --delay between two clusters: only from the first to the second
     #[arg(long)]
     one_way: bool,
-    /// Errors that end the drill, as a share of all calls from the start of the fault to the end
+    /// Errors that end the drill, as a share of the calls that are planned for --duration and --recovery
     #[arg(long, default_value = "1%", value_name = "PERCENT")]
     max_errors: Percent,
     /// Continue after too many errors, to measure how long they last
@@ -129,7 +129,7 @@ struct Consent {
     /// Do not ask. Drills on the clusters of `demo up` never ask
     #[arg(short, long)]
     yes: bool,
-    /// Start also if services lose their last healthy backends, some nodes cannot inject the fault, or no call goes to its cluster
+    /// Start also if services lose their last healthy backends, some nodes cannot inject the fault, or the fault would affect no call
     #[arg(long)]
     force: bool,
 }

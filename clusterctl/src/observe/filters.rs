@@ -127,7 +127,7 @@ impl Args for Filters {
     fn augment_args(command: Command) -> Command {
         let not = Arg::new(NOT)
             .long(NOT)
-            .help("Hide flows that match the next filter (repeatable)")
+            .help("Hide flows that match the next filter. It needs no value, and can be repeated")
             // It has a value, so that clap keeps its position.
             .action(ArgAction::Append)
             .num_args(0..=1)

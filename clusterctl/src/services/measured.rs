@@ -48,7 +48,7 @@ impl Window {
     }
 }
 
-/// Prints how connections are distributed, until that follows from the weights. `complete` is the end of the change.
+/// Prints how connections are distributed, until the shares match the weights. `complete` is the end of the change.
 pub(super) async fn watch(
     mesh: &Mesh,
     service: &str,

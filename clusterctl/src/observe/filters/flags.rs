@@ -62,7 +62,7 @@ fn side_flags() -> Vec<Flag> {
             ["namespace", "from-namespace", "to-namespace"],
             Some('n'),
             "NAME",
-            "a namespace. --pod and --service may then omit NAMESPACE/",
+            "a namespace. Filters for pods and services on the same side may then omit NAMESPACE/",
             Condition::Namespace,
         ),
         side(

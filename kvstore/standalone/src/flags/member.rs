@@ -64,7 +64,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "feature-gates",
         Text,
         "",
-        "Features to enable, as NAME=true,…: SetMemberLocalAddr, InitialCorruptCheck, CompactHashCheck",
+        "Features to enable, as NAME=true,… (all are off by default): SetMemberLocalAddr, InitialCorruptCheck, CompactHashCheck",
     ),
     supported(
         "config-file",

@@ -42,7 +42,7 @@ pub(super) const LOGGING: &[Flag] = &[
         "log-rotation-config-json",
         Text,
         r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#,
-        "maxsize is the size of a log file in MB, maxbackups the number of old ones to keep (0: all)",
+        "maxsize is the size of a log file in MB, maxbackups the number of old ones to keep (0: all), compress uses gzip; maxage has to be 0",
     ),
 ];
 
