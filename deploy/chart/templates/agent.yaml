@@ -112,6 +112,7 @@ spec:
             - {name: run, mountPath: /run/landbridge}
             - {name: lib, mountPath: /var/lib/landbridge/agent}
             - {name: network-namespaces, mountPath: /run/netns, mountPropagation: HostToContainer}
+            - {name: tun, mountPath: /dev/net, readOnly: true}
             - {name: ca, mountPath: /etc/landbridge}
             - {name: token, mountPath: /run/secrets/landbridge.io}
             {{- end }}
@@ -127,6 +128,8 @@ spec:
         - {name: run, hostPath: {path: /run/landbridge, type: DirectoryOrCreate}}
         - {name: lib, hostPath: {path: /var/lib/landbridge/agent, type: DirectoryOrCreate}}
         - {name: network-namespaces, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
+        # For drills that delay packets. With the folder, the agent also starts on a node without /dev/net/tun.
+        - {name: tun, hostPath: {path: /dev/net, type: DirectoryOrCreate}}
         # The apiserver creates it when it has started. Until then, this pod waits.
         - {name: ca, configMap: {name: landbridge-ca-certificate}}
         - name: token

@@ -35,8 +35,11 @@ const DEAD_API: &str = "---\n{apiVersion: apiregistration.k8s.io/v1, kind: APISe
                         service: {namespace: default, name: dead}}}";
 /// The configuration of `clusterctl`: commands such as `drain` change all clusters in it.
 const CLUSTERS: &str = "clusters: [{name: a, context: a}, {name: b, context: b}]";
-const DRILL: &str = "drill run --kill b --service default/web --http / --rate 50 --baseline 3s --duration 10s --recovery 5s \
-                     --max-errors 50% --yes --reports";
+const DRILL: &str = "drill run --service default/web --http / --rate 50 --max-errors 50% --yes";
+const FAULTS: [&str; 2] = [
+    "--slow-backends b=50ms --baseline 2s --duration 2s --recovery 0s",
+    "--kill b --baseline 3s --duration 10s --recovery 5s",
+];
 
 /// Each cluster also has a host for its control plane, which is no node.
 const NODES: u8 = 3;
@@ -114,7 +117,7 @@ impl Tour {
         self.service_has_backends_in_both_clusters()?;
         self.policy_applies_across_clusters()?;
         self.drain_moves_connections()?;
-        self.drill_succeeds()?;
+        self.drills_succeed()?;
         self.upgrade_loses_no_connection()?;
         self.peer_follows_to_the_load_balancer()?;
         self.cluster_b_fails()?;
@@ -219,9 +222,12 @@ impl Tour {
         Ok(())
     }
 
-    fn drill_succeeds(&self) -> anyhow::Result<()> {
+    fn drills_succeed(&self) -> anyhow::Result<()> {
         let reports = self.lab.data().join("drills").display().to_string();
-        self.clusterctl(&DRILL.split_whitespace().chain([reports.as_str()]).collect::<Vec<_>>())
+        FAULTS.into_iter().try_for_each(|fault| {
+            let args = DRILL.split(' ').chain(fault.split(' ')).chain(["--reports", &reports]);
+            self.clusterctl(&args.collect::<Vec<_>>())
+        })
     }
 
     fn upgrade_loses_no_connection(&self) -> anyhow::Result<()> {
