@@ -34,7 +34,7 @@ use serde_json::{Value, json};
 use self::chart::MANAGED_BY;
 use self::facts::{Facts, OldPod, VALUES, installation_data};
 use self::objects::{Change, apply, check_kinds, delete, describe, is_kind};
-use self::rollout::{Goal, delete_lost_apiservers, is_stuck, wait_for};
+use self::rollout::{Goal, LeftOut, delete_lost_apiservers, is_stuck, wait_for};
 pub(crate) use self::uninstall::Uninstall;
 use self::values::Values;
 use crate::kubernetes::{Connection, api_error, connect};
@@ -221,15 +221,14 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         return print_line("nothing was changed (--dry-run)");
     }
     if settings.wait {
-        let lost = wait_for(&client, namespace, Goal::Running, deadline).await?.join(", ");
-        if lost.is_empty() {
-            print_line(format_args!("{} all nodes are Ready", Mark::Good))?;
-        } else {
-            print_line(format_args!(
-                "{} all nodes are Ready, except those that do not respond: {lost}",
-                Mark::Warning
-            ))?;
-        }
+        let LeftOut { lost, without_agent } = wait_for(&client, namespace, Goal::Running, deadline).await?;
+        let exceptions = [(lost, "do not respond"), (without_agent, "get no agent because of a taint")];
+        let exceptions = exceptions.into_iter().filter(|(nodes, _)| !nodes.is_empty());
+        let exceptions: Vec<_> = exceptions
+            .map(|(nodes, why)| format!(", except those that {why}: {}", nodes.join(", ")))
+            .collect();
+        let mark = if exceptions.is_empty() { Mark::Good } else { Mark::Warning };
+        print_line(format_args!("{mark} all nodes are Ready{}", exceptions.concat()))?;
     }
     if facts.old_pods.is_empty() {
         return Ok(());

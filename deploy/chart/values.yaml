@@ -101,7 +101,7 @@ cgroup:
 
 # The agent, which runs on every node
 resources: {requests: {cpu: 50m, memory: 150Mi}}
-# Nodes with other taints get no agent, and their pods no network
+# Nodes with other taints get no agent, and their pods no network. `clusterctl status` reports them as problems
 tolerations: [{operator: Exists}]
 priorityClassName: system-node-critical
 # Nodes whose agents are replaced at the same time, at least one

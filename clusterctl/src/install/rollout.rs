@@ -51,6 +51,13 @@ impl Observed {
         })
     }
 
+    /// Returns the nodes that respond, either those with an agent, or those with a taint that agents do not tolerate.
+    fn responding_nodes(&self, with_agent: bool) -> impl Iterator<Item = &Node> {
+        let agents = self.pods("landbridge-agent", false);
+        let nodes = self.nodes.iter().filter(|node| !is_lost(node));
+        nodes.filter(move |node| agents.iter().any(|pod| is_on(pod, node)) == with_agent)
+    }
+
     /// Returns the pods of a program, either those on nodes that do not respond, or the others.
     fn pods(&self, program: &str, on_lost_nodes: bool) -> Vec<&Pod> {
         let is_of_program = |pod: &&Pod| pod.labels().get(NAME_LABEL).is_some_and(|name| name == program);
@@ -59,7 +66,14 @@ impl Observed {
     }
 }
 
-/// Waits for a goal, and prints each step towards it. Leaves out nodes that do not respond, and returns their names.
+/// The names of the nodes that [`wait_for`] has not waited for.
+pub(super) struct LeftOut {
+    /// They do not respond.
+    pub(super) lost: Vec<String>,
+    pub(super) without_agent: Vec<String>,
+}
+
+/// Waits for a goal, and prints each step towards it.
 ///
 /// # Errors
 /// If it is not reached at the deadline, with the state of the pods that are not ready.
@@ -68,14 +82,17 @@ pub(super) async fn wait_for(
     namespace: &str,
     goal: Goal,
     deadline: Instant,
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<LeftOut> {
     let begin = Instant::now();
     let mut printed = None;
     loop {
         let observed = Box::pin(Observed::read(client, namespace)).await?;
         let lost: Vec<_> =
             observed.nodes.iter().filter(|node| is_lost(node)).map(ResourceExt::name_any).collect();
-        let Some(mut missing) = missing(goal, &observed) else { return Ok(lost) };
+        let Some(mut missing) = missing(goal, &observed) else {
+            let without_agent = observed.responding_nodes(false).map(ResourceExt::name_any).collect();
+            return Ok(LeftOut { lost, without_agent });
+        };
         if goal == Goal::Running && !lost.is_empty() {
             missing = format!(
                 "{missing}; these nodes do not respond, and count for maxUnavailable until you start or delete them: {}",
@@ -188,14 +205,13 @@ fn missing(goal: Goal, observed: &Observed) -> Option<String> {
             if !is_available {
                 return Some("the apiserver starts".to_owned());
             }
-            // A node with a taint that the agents do not tolerate has none.
-            let agents = observed.pods("landbridge-agent", false);
-            let has_agent = |node: &&Node| agents.iter().any(|pod| is_on(pod, node));
-            let not_ready = observed.nodes.iter().filter(has_agent).filter(|node| !is_ready(node));
+            let not_ready = observed.responding_nodes(true).filter(|node| !is_ready(node));
             let not_ready: Vec<_> = not_ready.map(ResourceExt::name_any).collect();
             let nodes =
                 (!not_ready.is_empty()).then(|| format!("nodes are not Ready: {}", not_ready.join(", ")));
-            agents_missing(observed, "agents are ready on").or(nodes)
+            let is_nowhere = observed.responding_nodes(true).next().is_none();
+            let nowhere = is_nowhere.then(|| "no node has an agent: check the value tolerations".to_owned());
+            agents_missing(observed, "agents are ready on").or(nowhere).or(nodes)
         }
     }
 }
@@ -297,7 +313,11 @@ mod tests {
         let lost = json!({"metadata": {"name": "a2"}, "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
         let mut observed = observed(1, (1, 2), true);
         observed.nodes.push(serde_json::from_value(lost).unwrap());
-        observed.pods = vec![pod("landbridge-agent", "a2"), pod("landbridge-apiserver", "a2")];
+        observed.pods = vec![
+            pod("landbridge-agent", "a1"),
+            pod("landbridge-agent", "a2"),
+            pod("landbridge-apiserver", "a2"),
+        ];
         for goal in [Goal::Running, Goal::ApiserverStopped, Goal::CleanedUp] {
             assert_eq!(missing(goal, &observed), None, "{goal:?}");
         }
@@ -308,9 +328,11 @@ mod tests {
 
     #[test]
     fn a_node_without_an_agent_need_not_be_ready() {
-        let mut observed = observed(1, (0, 0), false);
-        observed.pods.pop();
+        let mut observed = observed(1, (1, 1), true);
+        observed.nodes.push(serde_json::from_value(json!({"metadata": {"name": "tainted"}})).unwrap());
         assert_eq!(missing(Goal::Running, &observed), None);
+        observed.pods.pop();
+        assert!(missing(Goal::Running, &observed).unwrap().starts_with("no node has an agent"));
     }
 
     #[test]

@@ -160,7 +160,7 @@ async fn clean_up_nodes(
     for object in objects.iter().filter(|object| is_kind(object, "DaemonSet")) {
         apply(client, object, false).await?;
     }
-    let cleaned_up = wait_for(client, namespace, Goal::CleanedUp, deadline).await;
+    let cleaned_up = wait_for(client, namespace, Goal::CleanedUp, deadline).await.map(|nodes| nodes.lost);
     cleaned_up.context("some nodes are not cleaned up; run the command again, or add --skip-nodes")
 }
 

@@ -32,8 +32,9 @@ spec:
         # A node may have got a taint after its agent started.
         - {operator: Exists}
         {{- else }}
-        # A node is not Ready until its agent runs.
+        # A node is not Ready until its agent runs. One that does not respond keeps its agent.
         - {key: node.kubernetes.io/not-ready, operator: Exists}
+        - {key: node.kubernetes.io/unreachable, operator: Exists}
         {{- range .Values.tolerations }}
         - {{ toJson . }}
         {{- end }}
