@@ -64,7 +64,7 @@ fn external_clients_reach_services() {
     external_ips_reach_the_same_backends(&mesh);
     with_local_policy_nodes_use_only_their_own_pods(&mesh);
     health_check_ports_report_local_backends(&mesh);
-    source_ranges_restrict_external_clients(&mesh);
+    source_ranges_restrict_pods_and_external_clients(&mesh);
     load_balancers_have_an_address_in_the_network_of_the_nodes(&mesh);
 }
 
@@ -172,18 +172,21 @@ fn health_check_ports_report_local_backends(mesh: &Mesh) {
     }
 }
 
-fn source_ranges_restrict_external_clients(mesh: &Mesh) {
+fn source_ranges_restrict_pods_and_external_clients(mesh: &Mesh) {
     add_route_via_a2(mesh, RESTRICTED_IP);
     let target = SocketAddr::new(RESTRICTED_IP.parse().unwrap(), 80);
     let (external, pod) = (external_client(mesh), mesh.a.pod("client-a1").unwrap().host());
-    wait_until("an answer for a pod", || send(mesh, pod, target, 1).failed() == 0);
-    assert_eq!(send(mesh, &external, target, 3).failed(), 3);
     // Node ports ignore the source ranges: there the load balancer enforces them.
     let node = SocketAddr::new(mesh.lab.host("a2").unwrap().addresses().unwrap()[0], RESTRICTED_PORT);
-    assert_eq!(send(mesh, &external, node, 3).failed(), 0);
+    wait_until("an answer at the node port", || send(mesh, &external, node, 3).failed() == 0);
+    for client in [&external, pod] {
+        assert_eq!(send(mesh, client, target, 3).failed(), 3);
+    }
     let all_addresses = "0.0.0.0/1, 128.0.0.0/1";
     mesh.a.apply("external.yaml", &restricted_service(all_addresses)).unwrap();
-    wait_until("an answer for an allowed client", || send(mesh, &external, target, 1).failed() == 0);
+    for client in [&external, pod] {
+        wait_until("an answer for an allowed client", || send(mesh, client, target, 1).failed() == 0);
+    }
 }
 
 fn load_balancers_have_an_address_in_the_network_of_the_nodes(mesh: &Mesh) {

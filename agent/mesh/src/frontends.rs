@@ -8,7 +8,7 @@
 //! A client in the mesh that calls the `NodePort` of another node is external there, if only the backends of that node may
 //! answer.
 //!
-//! This is what kube-proxy does. As there, `loadBalancerSourceRanges` restrict external clients at external
+//! This is what kube-proxy does. As there, `loadBalancerSourceRanges` restrict pods and external clients, at external
 //! IPs only. A `NodePort` has no such restriction, because the load balancer in front of it checks the ranges
 //! itself.
 
@@ -33,9 +33,9 @@ pub(crate) struct Frontend<'a> {
 
 impl Frontend<'_> {
     /// Whether `loadBalancerSourceRanges` restrict the clients of this frontend.
-    pub(crate) fn is_restricted(&self, external: &ExternalAccess) -> bool {
-        let mut ranges = external.source_ranges.iter();
-        self.key.scope == ServiceKey::EXTERNAL
+    pub(crate) fn is_restricted(&self, service: &LocalService) -> bool {
+        let mut ranges = service.external.source_ranges.iter();
+        !service.addresses.contains(&self.key.address.into())
             && !self.key.is_node_port()
             && ranges.any(|range| range.network().is_ipv4() == self.key.address.is_ipv4())
     }

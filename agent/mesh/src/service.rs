@@ -163,7 +163,7 @@ impl<'a> Services<'a> {
                 if owner == name {
                     let spec = of_service.entry(frontend.key).or_insert_with(|| ServiceSpec {
                         settings: ServiceSettings {
-                            is_restricted: frontend.is_restricted(&service.external),
+                            is_restricted: frontend.is_restricted(service),
                             is_for_this_node: frontend.is_for_this_node(&service.external),
                             ..settings
                         },

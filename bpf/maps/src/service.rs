@@ -101,7 +101,7 @@ pub struct ServiceSettings {
     pub algorithm: Algorithm,
     /// Session affinity: how long after its last connection a client keeps its backend; 0 switches it off.
     pub affinity_seconds: u32,
-    /// Only clients in the `SOURCES` map may use the frontend. Socket programs do not check this.
+    /// Only clients in the `SOURCES` map may use the frontend. Sockets of the node itself are exempt.
     pub is_restricted: bool,
     /// A `NodePort` that stands for this node only: calls of other nodes go there unchanged, because only their own
     /// backends may answer (`externalTrafficPolicy: Local`).

@@ -128,8 +128,11 @@ fn source_ranges_restrict_external_addresses_of_the_same_family() {
         protocol: 6,
         scope: ServiceKey::EXTERNAL,
     };
-    let [(key, number)] = restricted[..] else { panic!("{restricted:?}") };
-    assert_eq!(key, at_external);
+    let [(for_pods, number), (for_others, _)] = restricted[..] else { panic!("{restricted:?}") };
+    assert_eq!(
+        [for_pods, for_others],
+        [ServiceKey { scope: ServiceKey::INTERNAL, ..at_external }, at_external]
+    );
     let range = CidrKey { prefix_len: 96 + 24, address: address("198.51.100.0") };
     assert_eq!(desired.sources, [SourceKey::new(number, range)].into());
 }
