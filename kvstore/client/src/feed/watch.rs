@@ -50,8 +50,8 @@ impl Watch {
         from: i64,
         silence: Duration,
     ) -> Result<Self, ClientError> {
-        // etcd does not answer progress requests for a watch that starts after its current revision. So a watch on an
-        // idle store would look broken, if it did not start one revision earlier.
+        // Our store and newer versions of etcd ignore progress requests while a watch starts after their current
+        // revision. So a watch on an idle store would look broken, if it did not start one revision earlier.
         let options = WatchOptions::new()
             .with_range(range.end.clone())
             .with_start_revision((from - 1).max(1))
