@@ -24,13 +24,22 @@ use self::results::Results;
 const ZONES: u8 = 3;
 /// Tests with other features need more than this cluster has, for example SCTP in the kernel or the internet.
 const TESTS: &str =
-    "sig-network && !Disruptive && Feature: isSubsetOf {NetworkPolicy, IPv6DualStack, Ingress}";
-/// They check how kube-proxy sets up the kernel's connection tracking, which Landbridge does not use.
-const TESTS_OF_KUBE_PROXY: &str = r"\[sig-network\] KubeProxy ";
+    "sig-network && !Disruptive && Feature: isSubsetOf {NetworkPolicy, IPv6DualStack, Ingress, LoadBalancer}";
+/// Tests that cannot pass here, as regular expressions.
+const LEFT_OUT: [&str; 4] = [
+    // They check how kube-proxy sets up the kernel's connection tracking, which Landbridge does not use.
+    r"\[sig-network\] KubeProxy ",
+    // It asks a name server in the internet.
+    "should forward PTR records lookup to upstream nameserver",
+    // It waits for the finalizer of a cloud controller. An address of our pool needs no cleanup.
+    "should handle load balancer cleanup finalizer",
+    // It takes each client address in the /16 of the nodes for a translated one, and its client has such an address here.
+    "Local .* should work for type=LoadBalancer",
+];
 
 /// Run Kubernetes' own network tests against Landbridge
 ///
-/// Starts a Kubernetes cluster on this machine, and removes it at the end. Needs root. All tests take about 40 minutes on
+/// Starts a Kubernetes cluster on this machine, and removes it at the end. Needs root. All tests take about 50 minutes on
 /// 2 cores.
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -108,7 +117,7 @@ fn run_tests(
     let mut command = cluster.control_plane().command(program("ginkgo")?)?;
     command.args(["run", "--timeout=24h", "--json-report=report.json", "--output-dir"]).arg(folder);
     command.arg(format!("--procs={}", args.processes)).arg(format!("--label-filter={TESTS}"));
-    command.arg(format!("--skip={TESTS_OF_KUBE_PROXY}"));
+    command.args(LEFT_OUT.map(|regex| format!("--skip={regex}")));
     command.args(args.focus.iter().map(|regex| format!("--focus={regex}")));
     command.args(args.skip.iter().map(|regex| format!("--skip={regex}")));
     command.args((!io::stdout().is_terminal()).then_some("--no-color"));
