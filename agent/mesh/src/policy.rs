@@ -171,7 +171,10 @@ impl Policies {
         let policies = names.filter_map(|name| self.records.get(name));
         let rules = policies.flat_map(|policy| policy.ingress.iter().chain(&policy.egress).flatten());
         // A rule for whole clusters names no identities.
-        let selects = |peer: &PolicyPeer| matches!(peer, PolicyPeer::Pods(pods) if selector::clusters(pods).is_none() && pods.selects(labels));
+        let selects = |peer: &PolicyPeer| match peer {
+            PolicyPeer::Pods(pods) => selector::clusters(pods).is_none() && pods.selects(labels),
+            PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => false,
+        };
         self.subjects.values().any(|subject| subject.identity == identity)
             || self.receivers.contains(identity)
             || (is_own && self.by_address.values().any(peer_addresses::selects_pods))
