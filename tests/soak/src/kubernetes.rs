@@ -26,7 +26,7 @@ const ZONES: u8 = 3;
 const TESTS: &str =
     "sig-network && !Disruptive && Feature: isSubsetOf {NetworkPolicy, IPv6DualStack, Ingress, LoadBalancer}";
 /// Tests that cannot pass here, as regular expressions.
-const LEFT_OUT: [&str; 4] = [
+const LEFT_OUT: [&str; 5] = [
     // They check how kube-proxy sets up the kernel's connection tracking, which Landbridge does not use.
     r"\[sig-network\] KubeProxy ",
     // It asks a name server in the internet.
@@ -35,6 +35,8 @@ const LEFT_OUT: [&str; 4] = [
     "should handle load balancer cleanup finalizer",
     // It takes each client address in the /16 of the nodes for a translated one, and its client has such an address here.
     "Local .* should work for type=LoadBalancer",
+    // It expects answers of several nodes. But one node announces the address, and uses only its own backend.
+    "switch session affinity for LoadBalancer service with Local traffic policy",
 ];
 
 /// Run Kubernetes' own network tests against Landbridge
