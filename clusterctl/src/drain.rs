@@ -24,7 +24,8 @@ use crate::{PARTIAL, REFUSED, runtime};
 /// New connections go to the backends of other clusters and nodes. Open connections and pods stay. This lasts until
 /// `undrain`, also after restarts.
 ///
-/// If a service has healthy backends only there, the command refuses. With --force, such a service continues to use them.
+/// If a service has healthy backends only there, the command refuses. With --force, the services that it names
+/// refuse new connections until they have other backends.
 #[derive(Args, Debug)]
 #[command(after_help = DRAIN_EXAMPLES)]
 pub(crate) struct Drain {
@@ -36,7 +37,7 @@ pub(crate) struct Drain {
     /// Wait until there are no new connections, and print the progress. Ctrl-C ends the command, not the drain
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
-    /// Drain also if services have no healthy backend elsewhere. These services continue to use their last backends
+    /// Also remove the last healthy backends of services. These services then refuse new connections
     #[arg(long)]
     force: bool,
     /// Only check whether services would lose their last healthy backends
@@ -146,7 +147,7 @@ impl Drain {
             }
         } else if self.force {
             eprintln!(
-                "{} {part} has the last healthy backends of {services}: they get new connections until there are others",
+                "{} {part} has the last healthy backends of {services}: --force removes them, too",
                 Mark::Warning
             );
         } else {
@@ -182,17 +183,15 @@ impl Drain {
                 }
             };
             done += 1;
-            let others = if response.last_backends.is_empty() { "" } else { " for other services" };
             let again = if response.changed { "" } else { ", as before" };
             match time_until(response.complete_millis).map(humantime::format_duration) {
-                None => print_line(format_args!(
-                    "{} {part} gets no new connections{others}{from}{again}",
-                    Mark::Good
-                ))?,
+                None => {
+                    print_line(format_args!("{} {part} gets no new connections{from}{again}", Mark::Good))?;
+                }
                 Some(left) => {
                     gradual.push(member);
                     print_line(format_args!(
-                        "{} {part} gets fewer new connections{others}{from}, and none in {left}{again}",
+                        "{} {part} gets fewer new connections{from}, and none in {left}{again}",
                         Mark::Good
                     ))?;
                 }

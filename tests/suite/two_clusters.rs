@@ -173,6 +173,8 @@ fn a_drained_cluster_gets_no_new_connections_and_no_request_fails() {
         only_a_answers(load, limit);
     }
     assert_eq!(request_on(&mut open), "b", "an open connection stays");
+    let why = clusterctl(&mesh, &["why", "a/shop/client-a1", "shop/vault:80"]);
+    assert!(String::from_utf8_lossy(&why.stdout).contains("were drained with --force"), "{why:?}");
 
     for deployment in [&mut mesh.a, &mut mesh.b] {
         deployment.restart_apiserver().unwrap();

@@ -6,7 +6,8 @@
 //!
 //! A candidate is *ready* if it accepts new connections, and *draining* if it is terminating but still serves. It is *out
 //! of service* if an operator has drained its cluster, its node, or the service in its cluster. Until such a drain is
-//! complete, it stays ready with a smaller share.
+//! complete, it stays ready with a smaller share. Once a forced drain has removed a candidate, the service
+//! uses none that is out of service.
 //!
 //! | condition | node is reachable | node is unreachable |
 //! |---|---|---|
@@ -60,6 +61,8 @@ pub(crate) struct Candidate<'a> {
     pub(crate) cluster: u16,
     /// Less than [`Ramp::ALL`] if an operator drains it, or if it has just become healthy; 0 if it is out of service.
     pub(crate) share: u32,
+    /// Out of service because of a drain that was forced for its service.
+    pub(crate) is_removed: bool,
     pub(crate) location: Location,
     pub(crate) is_draining: bool,
     pub(crate) is_unreachable: bool,
@@ -172,7 +175,9 @@ impl Candidates<'_> {
             BackendScope::ThisNode => candidate.location == Location::ThisNode,
         };
         let mut conditions: BTreeMap<Condition, BTreeMap<usize, Level<'_>>> = BTreeMap::new();
-        let candidates = self.backends.iter().filter(is_in_scope);
+        let is_forced = self.backends.iter().any(|candidate| candidate.is_removed);
+        let candidates =
+            self.backends.iter().filter(is_in_scope).filter(|candidate| !is_forced || candidate.share > 0);
         for candidate in candidates.filter(|candidate| candidate.address.is_ipv4() == is_ipv4) {
             let condition = candidate.condition();
             let level = self.clusters.get(&candidate.cluster).map_or(0, |cluster| cluster.level);

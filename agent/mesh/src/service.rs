@@ -381,6 +381,7 @@ impl<'a> Services<'a> {
                 candidates.push(Candidate {
                     cluster: id.get(),
                     share: self.traffic.share(name, cluster, node.map(|node| &node.node)),
+                    is_removed: self.traffic.removes(name, cluster, node.map(|node| &node.node)),
                     location: Location::OtherCluster,
                     is_draining: false,
                     is_unreachable: node.is_some_and(|node| !self.reachability.is_reachable(node)),
@@ -413,9 +414,11 @@ impl<'a> Services<'a> {
         let address = address.to_canonical();
         let node = self.node_of_backend(address, backend);
         let is_here = node.as_ref().is_some_and(|node| self.local.is_this_node(node));
+        let node_name = node.as_ref().map(|node| &node.node);
         Some(Candidate {
             cluster: self.local.id.get(),
-            share: self.traffic.share(service, &self.local.cluster, node.as_ref().map(|node| &node.node)),
+            share: self.traffic.share(service, &self.local.cluster, node_name),
+            is_removed: self.traffic.removes(service, &self.local.cluster, node_name),
             location: if is_here { Location::ThisNode } else { Location::ThisCluster },
             is_draining,
             is_unreachable: !is_here && node.is_some_and(|node| !self.reachability.is_reachable(&node)),

@@ -70,6 +70,26 @@ impl Traffic {
         shares.min().unwrap_or(Ramp::ALL)
     }
 
+    /// Whether a forced drain has removed the backends of a service on a node.
+    pub(crate) fn removes(
+        &self,
+        service: &NamespacedName,
+        cluster: &ClusterName,
+        node: Option<&ObjectName>,
+    ) -> bool {
+        self.drains_of(cluster).any(|drains| drains.removes(service, node, self.now))
+    }
+
+    /// Returns a cluster in which a forced drain has removed backends of a service.
+    pub(crate) fn removed_in(&self, service: &NamespacedName) -> Option<&ClusterName> {
+        let removes = |drains: &Drains| {
+            let mut nodes = drains.forced_on_nodes.keys().map(Some).chain([None]);
+            nodes.any(|node| drains.removes(service, node, self.now))
+        };
+        let mut all = self.drains.iter().chain(&self.clients.peers);
+        all.find(|(_, drains)| removes(drains)).map(|(cluster, _)| cluster)
+    }
+
     /// Returns the share of new connections for a node, regardless of the service.
     pub(crate) fn node_share(&self, cluster: &ClusterName, node: &ObjectName) -> u32 {
         let ramps = self.drains_of(cluster).filter_map(|drains| drains.nodes.get(node));

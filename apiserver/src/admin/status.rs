@@ -197,8 +197,18 @@ fn service_status(snapshot: &StatusSnapshot, name: &NamespacedName, service: &Lo
         ramp.is_some_and(|ramp| ramp.at(snapshot.now_seconds * 1000) == 0)
     };
     let by_name = |(cluster, count): (ClusterName, u32)| (cluster.to_string(), count);
-    let backends = snapshot.backends.count(name, |_, _| true).into_iter().map(by_name).collect();
-    let drained = snapshot.backends.count(name, is_drained).into_iter().filter(|(_, count)| *count > 0);
+    let (traffic, now) = (&snapshot.traffic, snapshot.now_seconds * 1000);
+    let mut healthy = snapshot.backends.healthy(name);
+    let is_forced =
+        healthy.any(|(cluster, backend)| traffic.removes(name, cluster, backend.node.as_ref(), now));
+    // As for agents: after a forced drain, backends that are out of service do not count.
+    let counts = |cluster: &ClusterName, backend: &Backend| {
+        !is_forced || traffic.share(name, cluster, backend.node.as_ref(), now) > 0
+    };
+    let backends = snapshot.backends.count(name, counts).into_iter().map(by_name).collect();
+    let drained =
+        snapshot.backends.count(name, |cluster, backend| !is_forced && is_drained(cluster, backend));
+    let drained = drained.into_iter().filter(|(_, count)| *count > 0);
     let own = snapshot.backends.healthy(name).filter(|(cluster, _)| **cluster == snapshot.cluster);
     let own = own.filter(|(cluster, backend)| !is_drained(cluster, backend)).map(|(_, backend)| backend);
     ServiceStatus {

@@ -52,7 +52,10 @@ impl AdminContext {
             return Ok(DrainResponse { last_backends, ..DrainResponse::default() });
         }
         let target = if request.undrain { Ramp::ALL } else { 0 };
-        let change = |drains: &mut Drains| part.shift(drains, target, now, duration);
+        let change = |drains: &mut Drains| {
+            part.force(drains, &last);
+            part.shift(drains, target, now, duration)
+        };
         let (ramp, is_changed, drains) = match &peer {
             None => {
                 let (ramp, is_changed, drains) = self.update(&Drains::key(), request.dry_run, change).await?;

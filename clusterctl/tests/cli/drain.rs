@@ -106,6 +106,9 @@ fn a_cluster_is_drained_unless_a_service_would_lose_its_last_backends() {
     let (code, progress) = run(&["drain", "b/b1", "--force", "--over", "2s", "--wait"]);
     assert!(code == Some(0) && progress.contains("% of its usual new connections"), "{progress}");
     assert!(progress.contains("node b/b1 gets no new connections"), "{progress}");
+    wait_until("the status to report the outage", || {
+        run(&["status", "b"]).1.contains("shop/vault has no healthy")
+    });
     let (code, undrained) = run(&["undrain", "b"]);
     assert!(code == Some(0) && undrained.contains("cluster b is in service again"), "{undrained}");
     assert!(undrained.contains("node b/b1 is still drained: clusterctl undrain b/b1"), "{undrained}");

@@ -93,6 +93,22 @@ fn a_cluster_that_prefers_its_own_backends_passes_connections_on() {
 }
 
 #[test]
+fn only_a_forced_drain_removes_the_last_backends() {
+    let cart = || [named("shop/cart")].into();
+    let mut mesh = mesh_with(Affinity::None, ["a", "b", "c"].map(|name| drains(name, &whole(OUT))));
+    assert_eq!(shares_at(&mut mesh, 0), [(1, 40), (2, 40), (3, 20)]);
+    let forced_on_nodes = [(object("a2"), cart())].into();
+    let node = Drains { nodes: [(object("a2"), OUT)].into(), forced_on_nodes, ..whole(OUT) };
+    put(&mut mesh, &drains("a", &node)).unwrap();
+    assert_eq!(shares_at(&mut mesh, 0), [], "parts that were drained before stay so");
+
+    put(&mut mesh, &drains("a", &whole(OUT))).unwrap();
+    put(&mut mesh, &drains("b", &Drains { forced: cart(), ..whole(GRADUAL) })).unwrap();
+    assert_eq!(shares_at(&mut mesh, 4 * MINUTE), [(2, 100)]);
+    assert_eq!(shares_at(&mut mesh, 5 * MINUTE), []);
+}
+
+#[test]
 fn a_peer_can_only_drain_its_own_nodes_and_services() {
     let names = Drains {
         nodes: [(object("a1"), OUT), (object("b1"), OUT)].into(),

@@ -27,8 +27,22 @@ impl TrafficRecords {
         node: Option<&ObjectName>,
         now: i64,
     ) -> u32 {
-        let drains = self.drains.get(cluster).into_iter().chain(self.clients.peers.get(cluster));
-        drains.map(|drains| drains.share(service, node, now)).min().unwrap_or(Ramp::ALL)
+        self.drains_of(cluster).map(|drains| drains.share(service, node, now)).min().unwrap_or(Ramp::ALL)
+    }
+
+    /// Whether a forced drain has removed the backends of a service.
+    pub(super) fn removes(
+        &self,
+        service: &NamespacedName,
+        cluster: &ClusterName,
+        node: Option<&ObjectName>,
+        now: i64,
+    ) -> bool {
+        self.drains_of(cluster).any(|drains| drains.removes(service, node, now))
+    }
+
+    fn drains_of(&self, cluster: &ClusterName) -> impl Iterator<Item = &Drains> {
+        self.drains.get(cluster).into_iter().chain(self.clients.peers.get(cluster))
     }
 
     pub(super) fn drain_statuses(&self, now: i64) -> Vec<DrainStatus> {

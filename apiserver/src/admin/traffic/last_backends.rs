@@ -40,7 +40,7 @@ impl Part {
         let shift =
             |before: Option<Ramp>| before.unwrap_or(Ramp::constant(Ramp::ALL)).towards(share, now, duration);
         let is_needed = |ramp: &Ramp| *ramp != Ramp::constant(Ramp::ALL);
-        match (&self.node, &self.service) {
+        let ramp = match (&self.node, &self.service) {
             (Some(node), _) => {
                 let ramp = shift(drains.nodes.remove(node));
                 drains.nodes.extend(is_needed(&ramp).then(|| (node.clone(), ramp)));
@@ -56,6 +56,22 @@ impl Part {
                 drains.cluster = is_needed(&ramp).then_some(ramp);
                 ramp
             }
+        };
+        // A later drain has to be forced again.
+        let Drains { cluster, nodes, services, forced, forced_on_nodes } = drains;
+        let is_out = |ramp: Option<&Ramp>| ramp.is_some_and(|ramp| ramp.to == 0);
+        forced.retain(|service| is_out(cluster.as_ref()) || is_out(services.get(service)));
+        forced_on_nodes.retain(|node, _| is_out(nodes.get(node)));
+        ramp
+    }
+
+    /// Takes this part away from `services`, although it has their last backends.
+    pub(super) fn force(&self, drains: &mut Drains, services: &[NamespacedName]) {
+        for service in services.iter().cloned() {
+            match &self.node {
+                Some(node) => drains.forced_on_nodes.entry(node.clone()).or_default().insert(service),
+                None => drains.forced.insert(service),
+            };
         }
     }
 

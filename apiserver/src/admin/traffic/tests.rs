@@ -118,8 +118,10 @@ fn a_repeated_undrain_leaves_nothing() {
     for part in
         [part("a", None), part("a", Some("a1")), Part { service: Some(service("x/y")), ..part("a", None) }]
     {
+        part.force(&mut drains, &[service("x/y")]);
         part.shift(&mut drains, 0, MINUTE, 0);
-        assert!(!drains.is_empty());
+        assert!(drains.removes(&service("x/y"), part.node.as_ref(), MINUTE), "{drains:?}");
+        assert!(!drains.removes(&service("x/other"), part.node.as_ref(), MINUTE), "{drains:?}");
         for _ in 0..2 {
             part.shift(&mut drains, Ramp::ALL, MINUTE, 0);
             assert!(drains.is_empty(), "{drains:?}");

@@ -9,7 +9,7 @@
 //! A cluster decides about its own backends and its own clients, never about those of another cluster. All states are a
 //! function of a record and the time, so that a shift continues while no apiserver runs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -104,6 +104,8 @@ impl Ramp {
 
 /// The parts of a cluster that get fewer new connections, or none. If several apply to a backend, the smallest share
 /// counts.
+///
+/// A service without other healthy backends still uses the drained ones, unless the drain was forced for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Drains {
@@ -113,6 +115,12 @@ pub struct Drains {
     pub nodes: BTreeMap<ObjectName, Ramp>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<NamespacedName, Ramp>,
+    /// Services that lose even their last backends to `cluster` or `services`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub forced: BTreeSet<NamespacedName>,
+    /// Services that lose even their last backends to `nodes`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub forced_on_nodes: BTreeMap<ObjectName, BTreeSet<NamespacedName>>,
 }
 
 impl LandbridgeRecord for Drains {}
@@ -140,6 +148,15 @@ impl Drains {
         let node = node.and_then(|node| self.nodes.get(node));
         let applicable = self.cluster.iter().chain(node).chain(self.services.get(service));
         applicable.map(|ramp| ramp.at(now)).min().unwrap_or(Ramp::ALL)
+    }
+
+    /// Whether the backends of a service on a node get no new connections, even if it has no others.
+    pub fn removes(&self, service: &NamespacedName, node: Option<&ObjectName>, now: i64) -> bool {
+        let on_node = |node| {
+            self.forced_on_nodes.get(node).is_some_and(|services| services.contains(service))
+                && self.nodes.get(node).is_some_and(|ramp| ramp.at(now) == 0)
+        };
+        (self.forced.contains(service) && self.share(service, None, now) == 0) || node.is_some_and(on_node)
     }
 
     pub fn is_empty(&self) -> bool {

@@ -47,6 +47,7 @@ fn the_smallest_share_counts_and_ended_ramps_are_settled() {
         cluster: Some(Ramp::constant(400)),
         nodes: [(node.clone(), Ramp { start: 0, end: MINUTE, from: 1000, to: 0 })].into(),
         services: [(cart, Ramp::constant(300))].into(),
+        ..Drains::default()
     };
     let cart = "shop/cart".parse().unwrap();
     assert_eq!((drains.share(&cart, None, 0), drains.share(&web, None, 0)), (300, 400));

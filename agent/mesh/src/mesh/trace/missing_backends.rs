@@ -29,6 +29,12 @@ impl Mesh {
             return self.why_none_of(name, cluster, has_others);
         }
         let own = &self.local.cluster;
+        if let Some(cluster) = self.traffic.removed_in(name) {
+            return (
+                format!("has no healthy backend: those in cluster {cluster} were drained with --force"),
+                format!("clusterctl status {own} lists what is drained, with the command to undo it"),
+            );
+        }
         let text = format!("has no healthy backend: {}", local_backends(service, own));
         let with_backends = self.peers.iter().find(|(_, peer)| {
             peer.records.services().get(name).is_some_and(|service| service.backend_count() > 0)
