@@ -163,14 +163,21 @@ impl DatapathWriter {
     /// # Errors
     /// [`FaultError`]. The maps may have a part of the changes.
     pub(crate) async fn write_faults(&mut self, mut desired: FaultMaps) -> Result<(), FaultError> {
-        if desired.faults.values().any(|fault| fault.delay_millis > 0) {
+        let has_delay = desired.faults.values().any(|fault| fault.delay_millis > 0);
+        if has_delay {
             let hold_interface = self.start_delay().await?;
             desired.faults.values_mut().for_each(|fault| fault.hold_interface = hold_interface);
-        } else if let Some(delay) = self.delay.take() {
+        }
+        let written = block_in_place(|| faults::write(&mut self.maps.datapath, &mut self.faults, &desired));
+        // After the maps, so that no packet goes to an interface that is gone.
+        if let Some(delay) = self.delay.take_if(|_| !has_delay) {
             delay.stop().await;
         }
-        block_in_place(|| faults::write(&mut self.maps.datapath, &mut self.faults, &desired))?;
-        Ok(())
+        // Last, because held packets need a program that releases them.
+        if desired.targets.is_empty() {
+            block_in_place(|| self.maps.datapath.detach_faults())?;
+        }
+        Ok(written?)
     }
 
     /// Starts to hold delayed packets, unless that is done already. Returns the index of the interface.

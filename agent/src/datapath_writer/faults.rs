@@ -1,4 +1,4 @@
-//! Writes the faults of drills, and attaches their programs while there are any.
+//! Writes the faults of drills, and attaches their programs if there are any.
 
 use landbridge_bpf_loader::{Datapath, DatapathError, MapError};
 
@@ -15,9 +15,6 @@ pub(super) fn write(
     actual: &mut FaultMaps,
     desired: &FaultMaps,
 ) -> Result<(), DatapathError> {
-    if desired.targets.is_empty() {
-        datapath.detach_faults()?;
-    }
     for (number, fault) in &desired.faults {
         if actual.faults.get(number) != Some(fault) {
             datapath.faults().upsert(number, fault)?;

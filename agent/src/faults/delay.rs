@@ -17,6 +17,7 @@ use landbridge_bpf_maps::HeldPacket;
 use rustix::fs::OFlags;
 use rustix::ioctl::{Updater, ioctl};
 use tokio::io::unix::AsyncFd;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
@@ -29,11 +30,14 @@ const MAX_FRAME: usize = 1 << 16;
 const MAX_BYTES: usize = 64 << 20;
 /// Frames that are read before others are sent.
 const BATCH_LEN: usize = 64;
+/// Frames that can wait in the interface: the default of Linux.
+const INTERFACE_QUEUE_LEN: usize = 1000;
 
 /// Holds packets until it is dropped.
 #[derive(Debug)]
 pub(crate) struct DelayLine {
     task: JoinHandle<()>,
+    stop: Option<oneshot::Sender<()>>,
 }
 
 impl DelayLine {
@@ -44,18 +48,19 @@ impl DelayLine {
     pub(crate) fn start() -> io::Result<Self> {
         #[expect(deprecated, reason = "a file stays open while it has an owner")]
         let tap = AsyncFd::new(open_tap()?)?;
+        let (stop, stopped) = oneshot::channel();
         let task = tokio::spawn(async move {
-            if let Err(error) = run(&tap).await {
+            if let Err(error) = run(&tap, stopped).await {
                 warn!(%error, "packets are no longer delayed");
             }
         });
-        Ok(Self { task })
+        Ok(Self { task, stop: Some(stop) })
     }
 
-    /// Removes the interface. Held packets are lost.
+    /// Sends the held packets at once, and removes the interface. No fault may use it any more.
     pub(crate) async fn stop(mut self) {
-        self.task.abort();
-        // The task has ended, or was aborted.
+        drop(self.stop.take());
+        // The task has logged its error.
         let _ = (&mut self.task).await;
     }
 
@@ -71,7 +76,7 @@ impl Drop for DelayLine {
     }
 }
 
-async fn run(tap: &AsyncFd<File>) -> io::Result<()> {
+async fn run(tap: &AsyncFd<File>, mut stopped: oneshot::Receiver<()>) -> io::Result<()> {
     let mut queue = DelayQueue::new(MAX_BYTES);
     let mut buffer = vec![0; MAX_FRAME];
     loop {
@@ -97,12 +102,21 @@ async fn run(tap: &AsyncFd<File>) -> io::Result<()> {
                 }
             }
             () = due => {}
+            _ = &mut stopped => break,
         }
         while let Some(frame) = queue.pop(Instant::now()) {
             // A frame that the kernel refuses is lost.
             let _ = rustix::io::write(tap.get_ref(), &frame);
         }
     }
+    for _ in 0..INTERFACE_QUEUE_LEN {
+        let Ok(len) = rustix::io::read(tap.get_ref(), &mut buffer[..]) else { break };
+        queue.push(&buffer[..len], Instant::now());
+    }
+    for frame in queue.frames.values() {
+        let _ = rustix::io::write(tap.get_ref(), frame);
+    }
+    Ok(())
 }
 
 /// Frames by the time when they go on.

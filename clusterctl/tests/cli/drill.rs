@@ -105,12 +105,14 @@ fn each_fault_reaches_the_packets(user: &Playground) {
         let args =
             [&["drill", "run", "--service=shop/cart", "--max-errors=0%", "-o", "json"][..], &short, fault]
                 .concat();
+        // A delay loses no call, not even at its end.
+        let code = if field == slow.0 { 0 } else { 3 };
         // Another attempt is needed while the nodes still avoid the backends of the drill before.
         wait_until(&format!("{fault:?} to have its effect"), || {
             let output = user.command(&args).output().unwrap();
             let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             let found = report["phases"][1].pointer(field).and_then(Value::as_u64);
-            let has_effect = found >= Some(minimum) && matches!(output.status.code(), Some(0 | 3));
+            let has_effect = found >= Some(minimum) && output.status.code() == Some(code);
             has_effect.then_some(()).ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
         });
     }
