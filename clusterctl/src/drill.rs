@@ -58,7 +58,7 @@ struct List {
     #[command(flatten)]
     folder: Folder,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
     /// Print again when there is a new report, until Ctrl-C
     #[arg(short, long)]
@@ -74,7 +74,7 @@ struct Show {
     #[command(flatten)]
     folder: Folder,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
 }
 

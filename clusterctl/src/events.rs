@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use k8s_openapi::jiff::Timestamp;
 use landbridge_apiserver_api::v1::FailoverStatus;
-use landbridge_output::{Mark, escaped, print_line};
+use landbridge_output::{Format, Mark, escaped, print_line};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -26,17 +26,10 @@ pub(crate) struct Events {
     #[command(flatten)]
     asking: Asking,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
-    output: EventFormat,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum EventFormat {
-    /// One line for each event
-    #[default]
-    Text,
-    /// One JSON object on each line
-    Json,
+    ///
+    /// Each event is a document of its own. In JSON, it has one line.
+    #[arg(short, long, value_parser = Format::without_columns(), default_value = "table", value_name = "FORMAT")]
+    output: Format,
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -97,9 +90,12 @@ impl Events {
 
     fn print(&self, events: &[Event]) -> anyhow::Result<()> {
         let time = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-        if self.output == EventFormat::Json {
+        if !self.output.is_for_people() {
+            let format = if self.output == Format::Json { Format::Ndjson } else { self.output };
+            let separator = if format == Format::Yaml { "---\n" } else { "" };
             return events.iter().try_for_each(|event| {
-                print_line(serde_json::to_string(&Dated { time: time.clone(), event })?)
+                let document = format.document(&Dated { time: time.clone(), event })?;
+                print_line(format_args!("{separator}{}", document.unwrap_or_default()))
             });
         }
         let same_kind = |one: &Event, next: &Event| {

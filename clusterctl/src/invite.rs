@@ -79,7 +79,7 @@ pub(crate) struct Invites {
     #[command(subcommand)]
     command: Option<InvitesCommand>,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
     #[command(flatten)]
     asking: Asking,
@@ -179,7 +179,9 @@ impl Invites {
         if !text.is_empty() {
             print_line(text)?;
         }
-        if self.output.is_for_people() {
+        if self.output.is_excerpt() {
+            responses.report_unreachable();
+        } else if self.output.is_for_people() {
             responses.report_unreachable();
             if list.is_empty() && !responses.clusters.is_empty() {
                 eprintln!("no valid invites found");

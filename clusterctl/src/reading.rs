@@ -61,7 +61,7 @@ pub(crate) struct Reading {
     #[command(flatten)]
     asking: Asking,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     pub(crate) output: Format,
     /// Print again when something has changed, until Ctrl-C
     #[arg(short, long)]
@@ -123,6 +123,9 @@ impl Reading {
                     }
                     if !text.is_empty() {
                         print_line(&text)?;
+                    }
+                    if self.output.is_excerpt() {
+                        answers.report_unreachable();
                     }
                     last = Some(text);
                 }

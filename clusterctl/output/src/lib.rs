@@ -4,8 +4,10 @@
 //! on a terminal, see [`ColorChoice`]. Text from clusters and programs has to pass through [`escaped`] first, because it may
 //! contain characters that control the terminal.
 
+mod format;
 mod listing;
 mod table;
+mod template;
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::{env, fmt};
@@ -18,8 +20,10 @@ use clap::ValueEnum;
 /// As in the standard library, but removes colours if standard error is no terminal.
 pub use anstream::eprintln;
 
-pub use crate::listing::{API_VERSION, Format, Listing};
+pub use crate::format::{Format, FormatParser};
+pub use crate::listing::{API_VERSION, Listing};
 pub use crate::table::{print_table, table};
+pub use crate::template::Template;
 
 /// When to use colours, for a flag `--color`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]

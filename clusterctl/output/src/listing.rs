@@ -1,62 +1,13 @@
 //! A list in every output format.
 
 use anyhow::Context as _;
-use clap::ValueEnum;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{print_line, table};
+use crate::{Format, print_line, table};
 
 /// The version of all documents that programs read.
 pub const API_VERSION: &str = "landbridge.io/v1alpha1";
-
-/// The output format, for a flag `-o`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Format {
-    /// Aligned columns
-    #[default]
-    Table,
-    /// More columns
-    Wide,
-    /// One JSON document
-    Json,
-    /// One YAML document
-    Yaml,
-    /// Only names, one on each line
-    Name,
-}
-
-impl Format {
-    /// Parses the formats of commands without columns: all but `wide` and `name`.
-    pub fn without_columns() -> impl TypedValueParser<Value = Self> {
-        let formats = [Self::Table, Self::Json, Self::Yaml];
-        let names = formats.iter().filter_map(ValueEnum::to_possible_value);
-        PossibleValuesParser::new(names).map(|name| Self::from_str(&name, false).unwrap_or_default())
-    }
-
-    /// Whether hints and warnings may accompany the result.
-    pub const fn is_for_people(self) -> bool {
-        matches!(self, Self::Table | Self::Wide)
-    }
-
-    /// Renders a document, if this format is for programs.
-    ///
-    /// # Errors
-    /// If the value cannot be written in the format.
-    pub fn document(self, value: &impl Serialize) -> anyhow::Result<Option<String>> {
-        Ok(match self {
-            Self::Json => {
-                Some(serde_json::to_string_pretty(value).context("cannot write the result as JSON")?)
-            }
-            Self::Yaml => {
-                let text = serde_saphyr::to_string(value).context("cannot write the result as YAML")?;
-                Some(text.trim_end().to_owned())
-            }
-            Self::Table | Self::Wide | Self::Name => None,
-        })
-    }
-}
 
 /// A list of things of one kind.
 #[derive(Clone, Debug)]
@@ -159,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_has_five_formats() {
+    fn a_list_has_all_formats() {
         let mut list = Listing::new("NodeList", &["NODE"], &["ADDRESS"]);
         assert_eq!(list.render(Format::Table, &[]).unwrap(), "");
         list.push("a/a1", &json!({"name": "a1"}), ["a1", "10.0.0.1"].map(str::to_owned).to_vec()).unwrap();
@@ -167,6 +118,7 @@ mod tests {
         assert_eq!(text(Format::Table), "NODE\na1");
         assert_eq!(text(Format::Wide), "NODE  ADDRESS\na1    10.0.0.1");
         assert_eq!(text(Format::Name), "a/a1");
+        assert_eq!(text(Format::Ndjson), r#"{"name":"a1"}"#);
         let json: Value = serde_json::from_str(&text(Format::Json)).unwrap();
         assert_eq!(
             json,

@@ -20,7 +20,7 @@ pub(super) struct Compare {
     #[command(flatten)]
     folder: Folder,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
 }
 

@@ -63,7 +63,7 @@ pub(crate) struct Run {
     #[command(flatten)]
     folder: Folder,
     /// Output format of the report
-    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
     #[command(flatten)]
     contexts: Contexts,
@@ -265,7 +265,7 @@ impl Run {
         match self.output {
             Format::Table | Format::Wide => print_line(format_args!("\n{}", report.text()))?,
             Format::Name => print_line(&report.id)?,
-            Format::Json | Format::Yaml => {
+            Format::Json | Format::Yaml | Format::Ndjson | Format::JsonPath(_) => {
                 if let Some(text) = self.output.document(&report)? {
                     print_line(text)?;
                 }

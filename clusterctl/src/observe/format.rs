@@ -29,7 +29,7 @@ pub(super) enum Format {
     /// One line for each field
     Dict,
     /// One JSON object for each flow, as from `hubble observe -o json`
-    #[value(alias = "jsonpb")]
+    #[value(aliases = ["jsonpb", "ndjson"])]
     Json,
 }
 

@@ -153,6 +153,7 @@ fn the_first_minutes() {
     );
 
     user.expect(&["peers", "-o", "name"], 0, "a/b\nb/a");
+    user.expect(&["status", "-o", "jsonpath={.clusters[*].cluster}"], 0, "a b");
     shell_completes_names(&user);
     weights_are_measured(&user);
     a_cluster_dies(&user);

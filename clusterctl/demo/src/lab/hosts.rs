@@ -16,7 +16,7 @@ pub(crate) struct Hosts {
     #[command(flatten)]
     lab: LabChoice,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
 }
 

@@ -8,7 +8,7 @@ use landbridge_output::{Format, Listing};
 #[derive(Args)]
 pub(crate) struct List {
     /// Output format
-    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
 }
 
