@@ -8,7 +8,7 @@ use landbridge_agent_api::maps::maps_client::MapsClient;
 use landbridge_agent_api::maps::{
     Address, Backend, Connection, ListRequest, ListResponse, Map, PodPolicy, Rule, Service,
 };
-use landbridge_output::{Format, Listing, Tone, eprintln, escaped, print_line};
+use landbridge_output::{Format, Listing, Tone, eprintln, escaped, print_paged};
 use serde_json::json;
 
 use crate::admin::Cluster;
@@ -115,17 +115,14 @@ impl List {
         })?;
         let list = listing(map, &response)?;
         let more = [("node", json!(response.node)), ("omitted", json!(response.omitted))];
-        let text = list.render(self.output, &more)?;
-        if !text.is_empty() {
-            print_line(text)?;
-        }
+        print_paged(&list.render(self.output, &more)?)?;
         if self.output.is_for_people() {
             if list.is_empty() {
                 eprintln!("no entries found on node {}", escaped(&response.node));
             }
             if response.omitted > 0 {
                 eprintln!(
-                    "… and {} more: use --limit, or name an address, a pod or a service",
+                    "and {} more: use --limit, or name an address, a pod or a service",
                     response.omitted
                 );
             }

@@ -41,7 +41,9 @@ use std::{env, fmt};
 use anyhow::Context as _;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::CompleteEnv;
-use landbridge_output::{ColorChoice, Tone, eprintln, escaped_lines, is_closed_pipe};
+use landbridge_output::{
+    ColorChoice, Tone, disable_pager, eprintln, escaped_lines, is_closed_pipe, use_ascii,
+};
 
 /// Connect Kubernetes clusters into one network
 #[derive(Parser)]
@@ -50,6 +52,12 @@ struct Args {
     /// Use colours
     #[arg(long, global = true, value_enum, default_value_t, value_name = "WHEN", hide_short_help = true)]
     color: ColorChoice,
+    /// Print words instead of symbols
+    #[arg(long, global = true, hide_short_help = true)]
+    ascii: bool,
+    /// Print long results directly, instead of with $PAGER
+    #[arg(long, global = true, hide_short_help = true)]
+    no_pager: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -170,6 +178,12 @@ fn parse() -> Args {
 impl Args {
     fn run(self) -> anyhow::Result<ExitCode> {
         self.color.apply();
+        if self.ascii {
+            use_ascii();
+        }
+        if self.no_pager {
+            disable_pager();
+        }
         match self.command {
             Command::Status(status) => status.run(),
             Command::Why(why) => why.run(),

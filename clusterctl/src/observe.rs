@@ -205,7 +205,7 @@ fn print(printer: &mut Printer, response: &GetFlowsResponse) -> anyhow::Result<(
         Some(ResponseTypes::LostEvents(lost)) => {
             let lost = LostEvent::decode(&lost[..]).map_err(|_| malformed())?;
             let node = escaped(&response.node_name);
-            eprintln!("… {} flows of node {node} are lost: {}", lost.num_events_lost, text::loss(&lost));
+            eprintln!("{} flows of node {node} are lost: {}", lost.num_events_lost, text::loss(&lost));
             Ok(())
         }
         Some(ResponseTypes::NodeStatus(_)) | None => Ok(()),

@@ -10,7 +10,9 @@ use futures_util::future::join_all;
 use landbridge_agent_api::TrafficTotals;
 use landbridge_agent_api::traffic::WatchResponse;
 use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse};
-use landbridge_output::{Format, Listing, Mark, clear_screen, eprintln, escaped_lines, print_line};
+use landbridge_output::{
+    Format, Listing, Mark, clear_screen, disable_pager, eprintln, escaped_lines, print_paged,
+};
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::sleep;
@@ -48,6 +50,9 @@ pub(crate) struct Asking {
     /// configuration; without one, those of `demo up`, the cluster of this machine, or that of the current context]
     #[arg(value_name = "CLUSTER", add = clusters())]
     clusters: Vec<String>,
+    /// The same as CLUSTER, for the habits of kubectl
+    #[arg(long, value_name = "CLUSTER", conflicts_with = "clusters", add = clusters(), hide_short_help = true)]
+    context: Option<String>,
     /// Longest wait for a cluster
     #[arg(long, default_value = "3s", value_name = "DURATION")]
     timeout: humantime::Duration,
@@ -120,10 +125,9 @@ impl Reading {
                 if last.as_ref() != Some(&text) {
                     if self.watch {
                         clear_screen()?;
+                        disable_pager();
                     }
-                    if !text.is_empty() {
-                        print_line(&text)?;
-                    }
+                    print_paged(&text)?;
                     if self.output.is_excerpt() {
                         answers.report_unreachable();
                     }
@@ -170,7 +174,7 @@ impl Asking {
 
     /// Finds the clusters that the user means.
     pub(crate) fn contexts(&self) -> anyhow::Result<Vec<ClusterContext>> {
-        self.contexts.find_all(&self.clusters)
+        self.contexts.find_all(&[&self.clusters, self.context.as_slice()].concat())
     }
 
     /// Asks all clusters at the same time. The order of the responses is that of the clusters.

@@ -6,10 +6,12 @@
 
 mod format;
 mod listing;
+mod pager;
 mod table;
 mod template;
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{env, fmt};
 
 use anstream::AutoStream;
@@ -22,6 +24,7 @@ pub use anstream::eprintln;
 
 pub use crate::format::{Format, FormatParser};
 pub use crate::listing::{API_VERSION, Listing};
+pub use crate::pager::{disable_pager, print_paged};
 pub use crate::table::{print_table, table};
 pub use crate::template::Template;
 
@@ -127,7 +130,7 @@ pub fn strip_colors(text: &str) -> String {
     anstream::adapter::strip_str(text).to_string()
 }
 
-/// The symbol in front of a result line. Becomes a word if the locale is not UTF-8.
+/// The symbol in front of a result line. Becomes a word if the locale is not UTF-8, or after [`use_ascii`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
     /// ✓ or `ok`
@@ -145,8 +148,16 @@ impl fmt::Display for Mark {
             Self::Warning => (Tone::Warning, "⚠", "warn"),
             Self::Bad => (Tone::Bad, "✗", "FAIL"),
         };
-        f.write_str(&tone.paint(if has_unicode() { symbol } else { word }))
+        let has_symbols = has_unicode() && !IS_ASCII.load(Ordering::Relaxed);
+        f.write_str(&tone.paint(if has_symbols { symbol } else { word }))
     }
+}
+
+static IS_ASCII: AtomicBool = AtomicBool::new(false);
+
+/// Makes each [`Mark`] a word, for a flag `--ascii`.
+pub fn use_ascii() {
+    IS_ASCII.store(true, Ordering::Relaxed);
 }
 
 /// Whether the locale is UTF-8. The first variable that is set decides (POSIX, "Environment Variables").

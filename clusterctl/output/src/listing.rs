@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{Format, print_line, table};
+use crate::{Format, print_paged, table};
 
 /// The version of all documents that programs read.
 pub const API_VERSION: &str = "landbridge.io/v1alpha1";
@@ -98,10 +98,9 @@ impl Listing {
     /// Prints the list. Prints nothing for an empty table.
     ///
     /// # Errors
-    /// As [`print_line`].
+    /// As [`print_paged`].
     pub fn print(&self, format: Format) -> anyhow::Result<()> {
-        let text = self.render(format, &[])?;
-        if text.is_empty() { Ok(()) } else { print_line(text) }
+        print_paged(&self.render(format, &[])?)
     }
 }
 

@@ -129,7 +129,7 @@ impl Report {
         let causes = self.causes();
         if !causes.is_empty() {
             let causes: Vec<_> =
-                causes.iter().map(|(cause, count)| format!("{count} × {}", cause.text())).collect();
+                causes.iter().map(|(cause, count)| format!("{count} x {}", cause.text())).collect();
             let _ = write!(text, "\n  errors: {}", causes.join(", "));
         }
         if self.skipped > 0 {
@@ -254,7 +254,7 @@ pub(super) mod tests {
             "time to detect: 0.7 s",
             "time to recover: 1.7 s",
             "returned 3.0 s after",
-            "35 × timeout",
+            "35 x timeout",
             "before  1000   0       4.0 ms  6.0 ms  a 50 %, b 50 %",
         ] {
             assert!(text.contains(expected), "{expected:?} is missing in\n{text}");
