@@ -39,6 +39,7 @@ use std::process::ExitCode;
 use std::{env, fmt};
 
 use anyhow::Context as _;
+use clap::builder::FalseyValueParser;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::CompleteEnv;
 use landbridge_output::{
@@ -50,13 +51,21 @@ use landbridge_output::{
 #[command(name = "clusterctl", version, long_version = LONG_VERSION, after_help = EXAMPLES)]
 struct Args {
     /// Use colours
-    #[arg(long, global = true, value_enum, default_value_t, value_name = "WHEN", hide_short_help = true)]
+    #[arg(
+        long,
+        global = true,
+        env = "CLUSTERCTL_COLOR",
+        value_enum,
+        default_value_t,
+        value_name = "WHEN",
+        hide_short_help = true
+    )]
     color: ColorChoice,
     /// Print words instead of symbols
-    #[arg(long, global = true, hide_short_help = true)]
+    #[arg(long, global = true, env = "CLUSTERCTL_ASCII", value_parser = FalseyValueParser::new(), hide_short_help = true)]
     ascii: bool,
     /// Print long results directly, instead of with $PAGER
-    #[arg(long, global = true, hide_short_help = true)]
+    #[arg(long, global = true, env = "CLUSTERCTL_NO_PAGER", value_parser = FalseyValueParser::new(), hide_short_help = true)]
     no_pager: bool,
     #[command(subcommand)]
     command: Command,

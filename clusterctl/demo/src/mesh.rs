@@ -130,6 +130,7 @@ impl Mesh {
         // first.
         let mut command = self.lab.host("a1")?.command(self.programs.clusterctl())?;
         command.process_group(0).args(args).arg("--config").arg(&self.config);
+        command.env("CLUSTERCTL_NO_PAGER", "1");
         Ok(command)
     }
 

@@ -154,6 +154,7 @@ fn the_first_minutes() {
 
     user.expect(&["peers", "-o", "name"], 0, "a/b\nb/a");
     user.expect(&["status", "-o", "jsonpath={.clusters[*].cluster}"], 0, "a b");
+    user.expect(&["status", "--context", "b", "-o", "name"], 0, "b");
     shell_completes_names(&user);
     weights_are_measured(&user);
     a_cluster_dies(&user);

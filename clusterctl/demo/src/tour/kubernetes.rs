@@ -177,6 +177,7 @@ impl Tour {
         let clusters = self.lab.data().join("clusterctl.yaml");
         fs::write(&clusters, CLUSTERS).with_context(|| format!("cannot write {}", clusters.display()))?;
         command.process_group(0).args(args).env("KUBECONFIG", kubeconfigs).env("CLUSTERCTL_CONFIG", clusters);
+        command.env("CLUSTERCTL_NO_PAGER", "1");
         run_clusterctl(command, args)
     }
 
