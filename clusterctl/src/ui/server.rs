@@ -32,6 +32,7 @@ use tokio::time::{sleep, timeout};
 
 use super::access::{Access, Refusal};
 use super::clusters::State;
+use super::page::Page;
 use super::{client_user, flows};
 use crate::contexts::Contexts;
 use crate::observe::{Failure, FlowJson};
@@ -59,6 +60,7 @@ pub(super) struct Server(Arc<Inner>);
 
 struct Inner {
     access: Access,
+    page: Page,
     state: watch::Receiver<State>,
     contexts: Contexts,
     flow_json: FlowJson,
@@ -67,10 +69,11 @@ struct Inner {
 impl Server {
     pub(super) fn new(
         access: Access,
+        page: Page,
         state: watch::Receiver<State>,
         contexts: Contexts,
     ) -> anyhow::Result<Self> {
-        Ok(Self(Arc::new(Inner { access, state, contexts, flow_json: FlowJson::new()? })))
+        Ok(Self(Arc::new(Inner { access, page, state, contexts, flow_json: FlowJson::new()? })))
     }
 
     /// Serves until the future is dropped.
@@ -142,7 +145,7 @@ impl Server {
                 Err(error) => refused(StatusCode::BAD_REQUEST, &format!("{error:#}")),
             },
             "why" => lines(self.why(query)),
-            _ => file(if path.is_empty() { "index.html" } else { path }),
+            _ => file(&self.0.page, if path.is_empty() { "index.html" } else { path }),
         }
     }
 
@@ -221,11 +224,11 @@ fn refused(status: StatusCode, text: &str) -> Response<Body> {
     response(status, TEXT, whole(Bytes::from(text.to_owned())))
 }
 
-fn file(name: &str) -> Response<Body> {
-    let Some(file) = landbridge_map::file(name) else {
+fn file(page: &Page, name: &str) -> Response<Body> {
+    let Some((media_type, content)) = page.file(name) else {
         return refused(StatusCode::NOT_FOUND, "there is no such page");
     };
-    let mut response = response(StatusCode::OK, file.media_type, whole(Bytes::from_static(file.content)));
+    let mut response = response(StatusCode::OK, media_type, whole(content));
     response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     response
 }
