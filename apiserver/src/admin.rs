@@ -1,6 +1,8 @@
 //! The admin API, `landbridge.admin.v1`, which `clusterctl` uses.
 //!
 //! ```text
+//! clusterctl on Kubernetes ─► port, with a token
+//!                               ▼
 //! clusterctl ── Unix socket, owner only ──► AdminService ─► connect: peers and readers
 //!                                                       ├► replace_ca: a new CA for the cluster
 //!                                                       ├► traffic: drains, and weights of services
@@ -25,6 +27,7 @@ mod load;
 mod manifests;
 mod maps;
 mod policies;
+mod port;
 mod replace_ca;
 mod service;
 pub mod socket;
@@ -58,6 +61,7 @@ use tonic::transport::Server;
 use tracing::warn;
 
 pub use self::join::serve_invited;
+pub use self::port::serve_port;
 
 use crate::agents::AgentConnections;
 use crate::backup::BackupState;

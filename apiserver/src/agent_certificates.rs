@@ -12,18 +12,17 @@
 
 mod renewal;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
-use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
+use k8s_openapi::api::authentication::v1::TokenReviewStatus;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
-use landbridge_apiserver_api::certificates::AUDIENCE;
+use landbridge_apiserver_api::certificates::CA_CONFIG_MAP;
 use landbridge_apiserver_api::certificates::v1::certificates_server::{Certificates, CertificatesServer};
 use landbridge_apiserver_api::certificates::v1::{SignAgentCertificateRequest, SignAgentCertificateResponse};
 use landbridge_daemon::chain;
@@ -39,9 +38,8 @@ use tracing::{info, warn};
 pub(crate) use self::renewal::renew_agent_certificates;
 
 use crate::pki::{AGENT_VALIDITY, Pki};
+use crate::token_review;
 
-/// The ConfigMap with the CA certificate, under the key `ca.crt`.
-const CA_CONFIG_MAP: &str = "landbridge-ca-certificate";
 /// The service account of the agents.
 const SERVICE_ACCOUNT: &str = "landbridge-agent";
 /// The node to which Kubernetes has bound a token (1.30 and newer).
@@ -114,13 +112,8 @@ impl AgentCertificates {
     }
 
     async fn review(&self, token: String) -> Result<ObjectName, Status> {
-        let spec = TokenReviewSpec { audiences: Some(vec![AUDIENCE.to_owned()]), token: Some(token) };
-        let review = TokenReview { spec, ..TokenReview::default() };
-        let reviews = Api::<TokenReview>::all(self.kubernetes.clone());
-        let reviewed = reviews.create(&PostParams::default(), &review).await.map_err(|error| {
-            Status::unavailable(format!("Kubernetes cannot review the token: {}", chain(&error)))
-        })?;
-        node_of(&reviewed.status.unwrap_or_default(), &self.namespace).map_err(Status::permission_denied)
+        let reviewed = token_review::review(&self.kubernetes, token).await.map_err(Status::unavailable)?;
+        node_of(&reviewed, &self.namespace).map_err(Status::permission_denied)
     }
 }
 
@@ -129,19 +122,7 @@ impl AgentCertificates {
 /// # Errors
 /// If it is not the token of an agent, with the reason.
 fn node_of(review: &TokenReviewStatus, namespace: &str) -> Result<ObjectName, String> {
-    // An API server that does not know audiences leaves them out.
-    let has_audience = review.audiences.iter().flatten().any(|audience| audience == AUDIENCE);
-    if review.authenticated != Some(true) || !has_audience {
-        let reason = review.error.as_deref().unwrap_or("expired, or for another audience");
-        return Err(format!("the token is not valid for {AUDIENCE}: {reason}"));
-    }
-    let user = review.user.clone().unwrap_or_default();
-    let (username, expected) =
-        (user.username.unwrap_or_default(), format!("system:serviceaccount:{namespace}:{SERVICE_ACCOUNT}"));
-    if username != expected {
-        return Err(format!("the token is of {username}, not of {expected}"));
-    }
-    let extra: BTreeMap<_, _> = user.extra.unwrap_or_default();
+    let extra = token_review::user_of(review, namespace, SERVICE_ACCOUNT)?.extra.unwrap_or_default();
     match extra.get(NODE_NAME).map(Vec::as_slice) {
         Some([node]) => ObjectName::new(node).map_err(|error| error.to_string()),
         _ => Err("the token is not bound to a node: use Kubernetes 1.30 or newer".to_owned()),
@@ -183,6 +164,7 @@ impl Certificates for Service {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::authentication::v1::UserInfo;
+    use landbridge_apiserver_api::certificates::AUDIENCE;
 
     use super::*;
 

@@ -252,6 +252,17 @@ pub struct ServeArgs {
         help_heading = "Files and ports"
     )]
     pub admin_socket: PathBuf,
+    /// Also serve the admin API at this port of 127.0.0.1, for clusterctl through a port-forward of Kubernetes [default: off]
+    ///
+    /// Clients need a token of the service account landbridge-admin. clusterctl uses port 2392.
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_ADMIN_PORT",
+        value_name = "PORT",
+        conflicts_with = "manifests",
+        help_heading = "Files and ports"
+    )]
+    pub admin_port: Option<u16>,
     /// Address of the flow relay, for Hubble's clients and for clusters that may read flows, such as 0.0.0.0:4245
     /// [default: off]
     ///
@@ -343,6 +354,8 @@ pub struct Config {
     /// Limit for all certificates except for that of the CA.
     pub certificate_validity: Option<Duration>,
     pub admin_socket: PathBuf,
+    /// Where port-forwards of Kubernetes reach the admin API.
+    pub admin_port: Option<u16>,
     /// Where Hubble's clients and other clusters read flows.
     pub hubble_relay_listen: Option<SocketAddr>,
     /// Where clusters with an invite connect.
@@ -413,6 +426,7 @@ impl TryFrom<ServeArgs> for Config {
             certificate_listen: args.certificate_listen,
             certificate_validity: args.certificate_validity,
             admin_socket: args.admin_socket,
+            admin_port: args.admin_port,
             hubble_relay_listen: args.hubble_relay_listen,
             join_listen: args.join_listen.unwrap_or(SocketAddr::new(args.listen.ip(), JOIN_PORT)),
             status_addresses: args.status_address,
@@ -492,6 +506,7 @@ mod tests {
             certificate_listen: None,
             certificate_validity: None,
             admin_socket: dir.join("admin.sock"),
+            admin_port: None,
             hubble_relay_listen: None,
             join_listen: None,
             status_address: vec!["127.0.0.1:0".parse().unwrap()],

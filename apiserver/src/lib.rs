@@ -55,4 +55,5 @@ pub mod replicas;
 pub mod serve;
 pub mod source;
 pub mod store;
+mod token_review;
 pub mod users;

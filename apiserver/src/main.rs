@@ -1,19 +1,13 @@
 //! The program `landbridge-apiserver`.
 
 use std::fs::create_dir_all;
-use std::io::{self, Read, Write};
-use std::net::Shutdown;
-use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::thread;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail};
 use clap::{Args, Parser, Subcommand};
-use landbridge_apiserver::config::{
-    Config, DEFAULT_ADMIN_SOCKET, DEFAULT_DATA_DIR, ServeArgs, parse_validity,
-};
+use landbridge_apiserver::config::{Config, DEFAULT_DATA_DIR, ServeArgs, parse_validity};
 use landbridge_apiserver::data_dir::cluster_of;
 use landbridge_apiserver::pki::Pki;
 use landbridge_apiserver::serve::Apiserver;
@@ -38,7 +32,6 @@ enum Command {
     Serve(Box<ServeArgs>),
     Certificate(CertificateArgs),
     Check(CheckArgs),
-    DialStdio(DialStdioArgs),
 }
 
 /// Issue a client certificate for the cluster's store
@@ -89,23 +82,12 @@ struct CheckArgs {
     manifests: PathBuf,
 }
 
-/// Connect standard input and output to the admin API of this machine
-///
-/// `clusterctl` runs this in the pod of the apiserver, through the Kubernetes API.
-#[derive(Args)]
-struct DialStdioArgs {
-    /// Unix socket of the admin API
-    #[arg(long, env = "LANDBRIDGE_APISERVER_ADMIN_SOCKET", value_name = "PATH", default_value = DEFAULT_ADMIN_SOCKET)]
-    admin_socket: PathBuf,
-}
-
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let outcome = arguments.log.init().and_then(|()| match arguments.command {
         Command::Serve(args) => serve(*args),
         Command::Certificate(args) => certificate(&args),
         Command::Check(args) => check(&args),
-        Command::DialStdio(args) => dial_stdio(&args.admin_socket),
     });
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -161,33 +143,5 @@ fn check(args: &CheckArgs) -> anyhow::Result<()> {
         0 => Ok(()),
         1 => bail!("1 problem in {}", args.manifests.display()),
         problems => bail!("{problems} problems in {}", args.manifests.display()),
-    }
-}
-
-/// Returns when the apiserver closes the connection.
-fn dial_stdio(socket: &Path) -> anyhow::Result<()> {
-    let connect = || format!("cannot connect to the admin API at {}", socket.display());
-    let mut received = UnixStream::connect(socket).with_context(connect)?;
-    let mut sent = received.try_clone().with_context(connect)?;
-    // It may wait for input when the process ends.
-    thread::spawn(move || {
-        let _ = forward(&mut io::stdin(), &mut sent);
-        let _ = sent.shutdown(Shutdown::Write);
-    });
-    forward(&mut received, &mut io::stdout()).context("the connection to the admin API has failed")
-}
-
-/// Forwards each part of the data at once.
-///
-/// `io::copy` uses splice(2), after which containerd does not always notice the last part.
-fn forward(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
-    let mut buffer = vec![0; 1 << 16];
-    loop {
-        match from.read(&mut buffer) {
-            Ok(0) => return Ok(()),
-            Ok(length) => to.write_all(&buffer[..length]).and_then(|()| to.flush())?,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
     }
 }

@@ -114,7 +114,7 @@ impl Apiserver {
             records.clone(),
             is_publisher,
         );
-        issue_agent_certificates(&config, &pki, kubernetes, renewal, &mut record_tasks);
+        issue_agent_certificates(&config, &pki, kubernetes.clone(), renewal, &mut record_tasks);
         let files = KeyFiles::open(data_dir.join("peers"))?;
         let keys = SharedKeys { files, store: client.clone(), pki: Arc::clone(&pki) };
         let context = PeersContext {
@@ -173,7 +173,7 @@ impl Apiserver {
         };
 
         Ok(Self {
-            admin: start_admin(admin, listener, relay, relay_port),
+            admin: start_admin(admin, listener, relay, relay_port, kubernetes),
             peers: peer_tasks,
             publishing: publishing.tasks,
             records: record_tasks,
@@ -440,6 +440,7 @@ fn start_admin(
     listener: UnixListener,
     relay: Relay,
     relay_port: Option<(TcpListener, ServerFiles)>,
+    kubernetes: Option<kube::Client>,
 ) -> Tasks {
     let (context, mut tasks) = (Arc::new(context), Tasks::new());
     let stop = tasks.stop_token();
@@ -447,6 +448,12 @@ fn start_admin(
         tasks.spawn("flow relay", relay.clone().serve(listener, files, stop.clone()));
     }
     tasks.spawn("admin API", admin::serve(Arc::clone(&context), relay, listener, stop));
+    if let (ObjectSource::Kubernetes { namespace, .. }, Some(kubernetes), Some(port)) =
+        (&context.config.source, kubernetes, context.config.admin_port)
+    {
+        let served = admin::serve_port(Arc::clone(&context), kubernetes, namespace.clone(), port);
+        tasks.spawn_cancellable("port of the admin API", served);
+    }
     let endpoints = admin::publish_store_endpoints(Arc::clone(&context));
     tasks.spawn_cancellable("addresses of the store", async {
         endpoints.await;

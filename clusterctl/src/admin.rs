@@ -1,44 +1,39 @@
 //! Connects to the admin API of a cluster.
 //!
 //! ```text
-//! clusterctl ─┬─ Unix socket ────────────────────────────────────────────────┬─► apiserver
-//!             └─ Kubernetes API, exec ─► landbridge-apiserver dial-stdio ────┘
+//! clusterctl ─┬─ Unix socket ───────────────────────────────────┬─► apiserver
+//!             └─ Kubernetes API, port-forward ─► TLS, token ────┘
 //! ```
 //!
-//! So the admin API listens on no port, and Kubernetes decides who may use it.
+//! So no other machine can reach the admin API, and Kubernetes decides who may use it.
+
+mod port_forward;
 
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use hyper_util::rt::TokioIo;
-use k8s_openapi::api::core::v1::Pod;
-use kube::api::{AttachParams, AttachedProcess, ListParams};
-use kube::{Api, Client, ResourceExt};
 use landbridge_agent_api::trace::trace_client::TraceClient;
 use landbridge_agent_api::{FlowServer, OWN_NODES_ONLY};
 use landbridge_apiserver_api::v1::admin_client::AdminClient;
 use landbridge_output::escaped_lines;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf, SimplexStream, WriteHalf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 use tower::service_fn;
 
+use self::port_forward::ApiserverPod;
 use crate::contexts::{Access, ClusterContext};
-use crate::kubernetes::{api_error, client};
+use crate::kubernetes::client;
 
 /// Longest time for one call. No call makes the cluster wait longer for another cluster.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Through the Kubernetes API, a container runtime has to start a process.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes in each direction between this process and the one in the pod.
-const EXEC_BUFFER: usize = 1 << 16;
 
 /// A connection to the admin API of a cluster.
 #[derive(Clone, Debug)]
@@ -127,7 +122,7 @@ fn endpoint() -> Endpoint {
 #[derive(Clone)]
 pub(crate) enum Target {
     Socket(PathBuf),
-    Pod { pods: Box<Api<Pod>>, name: String },
+    Pod(Box<ApiserverPod>),
 }
 
 /// A connection to an admin API.
@@ -143,7 +138,8 @@ impl Target {
             Access::Socket(path) => Ok(Self::Socket(path.clone())),
             Access::Invalid(reason) => bail!("{reason}"),
             Access::Kubernetes { kubeconfig, context } => {
-                find_pod(client(kubeconfig.as_ref().clone(), context).await?).await
+                let client = client(kubeconfig.as_ref().clone(), context).await?;
+                Ok(Self::Pod(Box::new(ApiserverPod::find(client).await?)))
             }
         }
     }
@@ -151,14 +147,14 @@ impl Target {
     pub(crate) async fn connect(&self) -> io::Result<Box<dyn Connection>> {
         match self {
             Self::Socket(path) => Ok(Box::new(UnixStream::connect(path).await?)),
-            Self::Pod { pods, name } => Ok(Box::new(Exec::start(pods, name).await?)),
+            Self::Pod(pod) => pod.connect().await.map_err(|error| io::Error::other(format!("{error:#}"))),
         }
     }
 
     async fn channel(self) -> anyhow::Result<Channel> {
         let advice = match self {
             Self::Socket(_) => "; check that its landbridge-apiserver is running",
-            Self::Pod { .. } => "",
+            Self::Pod(_) => "",
         };
         let connector = service_fn(move |_: Uri| {
             let target = self.clone();
@@ -166,77 +162,5 @@ impl Target {
         });
         let connected = endpoint().connect_with_connector(connector).await;
         connected.map_err(|error| anyhow!("{}{advice}", anyhow::Error::from(error).root_cause()))
-    }
-}
-
-async fn find_pod(client: Client) -> anyhow::Result<Target> {
-    let running = ListParams::default()
-        .labels("app.kubernetes.io/name=landbridge-apiserver")
-        .fields("status.phase=Running");
-    let pods = Api::<Pod>::all(client.clone()).list(&running).await.map_err(api_error)?;
-    // A replica that is not ready may wait for the others.
-    let running = pods.into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
-    let pod = running.max_by_key(is_ready).context(
-        "it has no running pod of landbridge-apiserver: use `clusterctl install --wait`, or look at its deployment",
-    )?;
-    let pods = Api::<Pod>::namespaced(client, &pod.namespace().unwrap_or_default());
-    Ok(Target::Pod { pods: Box::new(pods), name: pod.name_any() })
-}
-
-fn is_ready(pod: &Pod) -> bool {
-    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.into_iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
-}
-
-/// Standard input and output of a process in the apiserver's pod, which ends when this is dropped.
-struct Exec {
-    _process: AttachedProcess,
-    output: ReadHalf<SimplexStream>,
-    input: WriteHalf<SimplexStream>,
-}
-
-impl Exec {
-    async fn start(pods: &Api<Pod>, pod: &str) -> io::Result<Self> {
-        let params = AttachParams::default()
-            .container("apiserver")
-            .stdin(true)
-            .stderr(false)
-            .max_stdin_buf_size(EXEC_BUFFER)
-            .max_stdout_buf_size(EXEC_BUFFER);
-        let command = ["/usr/bin/landbridge-apiserver", "dial-stdio"];
-        let mut process = pods.exec(pod, command, &params).await.map_err(io::Error::other)?;
-        let (output, input) = (process.stdout(), process.stdin());
-        match output.zip(input) {
-            Some((output, input)) => Ok(Self { _process: process, output, input }),
-            None => Err(io::Error::other("the process has no standard input and output")),
-        }
-    }
-}
-
-impl AsyncRead for Exec {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.output).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Exec {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        data: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.input).poll_write(context, data)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.input).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.input).poll_shutdown(context)
     }
 }

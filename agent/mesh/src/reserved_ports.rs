@@ -17,8 +17,9 @@ pub const TUNNEL_PORT: u16 = 8472;
 
 /// The store (2379, 2380, and 2479, 2480 beside the etcd of kubeadm), the admin API and the health checks of Landbridge, the
 /// Kubernetes API server, the kubelet, and the health checks of etcd and of the control plane.
-const TCP_PORTS: [u16; 14] =
-    [2379, 2380, 2381, 2390, 2479, 2480, 6443, 9879, 9880, 10_248, 10_250, 10_256, 10_257, 10_259];
+const TCP_PORTS: [u16; 16] = [
+    2379, 2380, 2381, 2390, 2391, 2392, 2479, 2480, 6443, 9879, 9880, 10_248, 10_250, 10_256, 10_257, 10_259,
+];
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;

@@ -3,6 +3,20 @@
 pub mod checks;
 pub mod fault_rules;
 
+/// How `clusterctl` logs in to the admin API on Kubernetes, through a port-forward.
+///
+/// After the TLS handshake, it sends a token and a line break. The apiserver answers with a line: [`login::ACCEPTED`], or the reason
+/// for its refusal. HTTP/2 follows.
+pub mod login {
+    /// The port on 127.0.0.1 in the apiserver's pod.
+    pub const PORT: u16 = 2392;
+    /// The service account of the token. Users who may create its tokens are administrators of Landbridge.
+    pub const SERVICE_ACCOUNT: &str = "landbridge-admin";
+    pub const ACCEPTED: &str = "ok";
+    /// Longest line. A token has about 1 KiB.
+    pub const MAX_LINE_BYTES: u64 = 16 << 10;
+}
+
 /// Generated from `proto/landbridge/admin/v1/admin.proto`, which has the documentation.
 #[expect(
     unused_qualifications,
@@ -62,6 +76,8 @@ pub mod policies {
 pub mod certificates {
     /// The audience that a service account token needs.
     pub const AUDIENCE: &str = "landbridge.io";
+    /// The ConfigMap with the certificates of the cluster's CA, under the key `ca.crt`.
+    pub const CA_CONFIG_MAP: &str = "landbridge-ca-certificate";
 
     /// Returns the names in the certificate of an agent, by which Hubble Relay calls it: that of the node, and that of
     /// every node that lists the others.

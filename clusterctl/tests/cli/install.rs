@@ -23,6 +23,7 @@ fn print_writes_all_manifests() {
             "CustomResourceDefinition",
             "ConfigMap",
             "ServiceAccount",
+            "ServiceAccount",
             "ClusterRole",
             "ClusterRoleBinding",
             "Role",

@@ -8,6 +8,15 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {app.kubernetes.io/part-of: landbridge}
 ---
+# clusterctl logs in to the admin API with a token of this account. It has no permissions in Kubernetes.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: landbridge-admin
+  namespace: {{ .Release.Namespace }}
+  labels: {app.kubernetes.io/part-of: landbridge}
+automountServiceAccountToken: false
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -27,7 +36,7 @@ rules:
   # Addresses of load balancers
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
   {{- end }}
-  # Certificates of agents
+  # Certificates of agents, and logins of clusterctl
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
   # Connected clusters
   - {apiGroups: [landbridge.io], resources: [meshpeers], verbs: [get, list, create, patch, delete]}
@@ -135,6 +144,7 @@ spec:
             - {name: LANDBRIDGE_APISERVER_FORCE_NEW_CLUSTER, value: "true"}
             {{- end }}
             - {name: LANDBRIDGE_APISERVER_CERTIFICATE_LISTEN, value: "{{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}:2390"}
+            - {name: LANDBRIDGE_APISERVER_ADMIN_PORT, value: "2392"}
             - {name: LANDBRIDGE_APISERVER_STATUS_ADDRESS, value: "{{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}:9880"}
             {{- if .Values.hubble.relay.enabled }}
             - {name: LANDBRIDGE_APISERVER_HUBBLE_RELAY_LISTEN, value: "{{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}:4245"}

@@ -52,6 +52,7 @@ impl Cluster {
             certificate_listen: None,
             certificate_validity: None,
             admin_socket: dir.path().join("admin.sock"),
+            admin_port: None,
             hubble_relay_listen: None,
             join_listen: Some(format!("127.0.0.1:{}", unused_port()).parse().unwrap()),
             status_address: vec!["127.0.0.1:0".parse().unwrap()],
