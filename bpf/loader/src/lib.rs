@@ -55,6 +55,8 @@ mod nodes;
 mod object;
 #[cfg(feature = "trial")]
 mod pinned_ipcache;
+#[cfg(feature = "trial")]
+mod pinned_memory;
 mod range_allocator;
 mod services;
 mod sockets;
@@ -80,6 +82,8 @@ pub use nodes::Nodes;
 pub use object::Build;
 #[cfg(feature = "trial")]
 pub use pinned_ipcache::PinnedIpcache;
+#[cfg(feature = "trial")]
+pub use pinned_memory::pinned_memory;
 pub use services::Services;
 pub use sockets::{ConnectedSockets, namespace_cookie};
 #[cfg(feature = "trial")]

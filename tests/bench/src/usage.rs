@@ -1,6 +1,5 @@
 //! CPU time and memory of other processes.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -69,24 +68,4 @@ pub(crate) fn memory_mib(pid: u32) -> Result<f64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).with_context(|| path.clone())?;
     let kib: f64 = line.trim().trim_end_matches(" kB").parse().context(path)?;
     Ok(kib / 1024.0)
-}
-
-/// Returns the memory of the BPF maps that a process has open.
-pub(crate) fn map_memory_mib(pid: u32) -> Result<f64> {
-    let path = format!("/proc/{pid}/fdinfo");
-    // A process may have several descriptors of a map.
-    let mut maps: BTreeMap<String, f64> = BTreeMap::new();
-    for descriptor in fs::read_dir(&path).with_context(|| path.clone())? {
-        // The process may close descriptors meanwhile.
-        let Ok(text) = fs::read_to_string(descriptor?.path()) else { continue };
-        let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-        let Some(id) = value("map_id:") else { continue };
-        let bytes = value("memlock:").and_then(|bytes| bytes.parse().ok());
-        maps.insert(
-            id.to_owned(),
-            bytes.with_context(|| format!("the kernel does not say how large map {id} is"))?,
-        );
-    }
-    ensure!(!maps.is_empty(), "process {pid} has no BPF maps");
-    Ok(maps.values().sum::<f64>() / 1_048_576.0)
 }

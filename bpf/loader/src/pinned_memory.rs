@@ -1,0 +1,28 @@
+//! Measures the memory of the maps of a datapath that another process writes. For benchmarks.
+
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::path::Path;
+use std::{fs, io};
+
+use aya::maps::MapData;
+
+use crate::upgrade::MAPS;
+
+/// Returns the bytes of all maps below `pins`, of all versions, as the kernel counts them.
+///
+/// The open files of the agent do not show all maps: it closes arrays after it has mapped them into its memory.
+///
+/// # Errors
+/// If a map cannot be opened, or the kernel does not report its memory.
+pub fn pinned_memory(pins: &Path) -> io::Result<u64> {
+    let mut sum = 0;
+    for version in fs::read_dir(pins)? {
+        for pin in fs::read_dir(version?.path().join(MAPS))? {
+            let map = MapData::from_pin(pin?.path()).map_err(io::Error::other)?;
+            let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", map.fd().as_fd().as_raw_fd()))?;
+            let bytes = info.lines().find_map(|line| line.strip_prefix("memlock:")).unwrap_or_default();
+            sum += bytes.trim().parse::<u64>().map_err(io::Error::other)?;
+        }
+    }
+    Ok(sum)
+}
