@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use landbridge_agent_mesh::{LocalNode, NodeRef};
 use landbridge_bpf_loader::maps::{Address, MAX_UPLINKS, NodeConfig, Uplink};
-use landbridge_bpf_loader::{ConnectedSockets, Datapath, DatapathOptions, Kernel, MapMemory};
+use landbridge_bpf_loader::{ConnectedSockets, Datapath, DatapathOptions, Kernel};
 use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
 use landbridge_kvstore_client::{ClientError, KvClient};
@@ -113,7 +113,7 @@ impl Agent {
         let network = NodeNetwork::set_up(&netlink, &uplinks, cidr, config.routing, config.mtu).await?;
         info!(%uplinks, pod_mtu = network.pod_mtu, "node network set up");
         let mut datapath =
-            block_in_place(|| Datapath::open(&datapath_options(&config, &uplinks, cidr, network)))?;
+            block_in_place(|| Datapath::open_growing(&datapath_options(&config, &uplinks, cidr, network)))?;
         log_environment(&datapath, &config);
         let connected = Arc::new(datapath.take_sockets().context("a new datapath has it")?);
         let usage = datapath.take_usage().context("a new datapath has it")?;
@@ -335,7 +335,7 @@ fn log_environment(datapath: &Datapath, config: &Config) {
         let fallback = feature.fallback().unwrap_or_default();
         warn!(kernel = release, %feature, fallback, "kernel feature missing, using the fallback");
     }
-    let MapMemory { empty, full } = config.map_sizes.memory();
+    let (empty, full) = (datapath.reserved().memory().empty, datapath.sizes().memory().full);
     info!(now_mib = empty >> 20, full_mib = full >> 20, "memory of the BPF maps");
     if config.policy_audit_mode {
         warn!("policy audit mode: packets that policies deny are forwarded (--policy-audit-mode)");

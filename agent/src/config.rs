@@ -182,7 +182,7 @@ pub struct Args {
         help_heading = "BPF"
     )]
     tc: TcMode,
-    /// Size of a BPF map in entries, such as policy=524288 (repeatable, or separated by commas)
+    /// Maximum size of a BPF map in entries, such as policy=524288 (repeatable, or separated by commas)
     ///
     /// Metrics: `landbridge_agent_map_entries` and, for the size, `landbridge_agent_map_max_entries`.
     /// Connections continue when a size changes. Maps: `ipcache`, `cidrs`, `endpoints`, `policy`, `services`,

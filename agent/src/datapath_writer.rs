@@ -138,7 +138,7 @@ impl DatapathWriter {
     ///
     /// After the first complete write, the programs of an older version are replaced.
     pub(crate) fn write_maps(&mut self, writes: &[MapWrite]) -> bool {
-        let maps::Outcome { failed, error } = block_in_place(|| self.maps.write(writes));
+        let maps::Outcome { failed, error, .. } = block_in_place(|| self.maps.write(writes));
         if failed != self.failed_writes {
             if failed > 0 {
                 let error = error.unwrap_or_default();
@@ -156,6 +156,11 @@ impl DatapathWriter {
             warn!(error = chain(error), "programs of an older version not replaced, retrying");
         }
         replaced.is_ok()
+    }
+
+    /// Lets the map of connected sockets grow long before it is full.
+    pub(crate) fn make_room_for_sockets(&mut self) {
+        block_in_place(|| self.maps.make_room_for_sockets());
     }
 
     /// Changes the faults that the BPF programs inject.

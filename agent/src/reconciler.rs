@@ -377,6 +377,7 @@ impl Reconciler {
     async fn audit(&mut self) -> Result<(), NetworkChanged> {
         self.datapath.check_overlay().await?;
         self.datapath.check_kernel_parameters(self.endpoints.cidr().has_ipv6());
+        self.datapath.make_room_for_sockets();
         self.check_addresses().await?;
         self.check_pod_cidr()?;
         let checked = self.endpoints.delete_without_interface(&mut self.datapath).await;

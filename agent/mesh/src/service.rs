@@ -536,6 +536,13 @@ fn room_of(spec: &ServiceSpec) -> (usize, usize) {
     (positions, usize::try_from(groups_of(table_len)).unwrap_or(usize::MAX))
 }
 
+impl ServiceSpec {
+    /// The most entries that the frontend can need in the maps `backends` and `tables`.
+    pub fn room(&self) -> (usize, usize) {
+        room_of(self)
+    }
+}
+
 /// Whether the datapath can send packets for the port `called` to the port `backend`. SCTP has to keep its ports.
 pub(crate) fn can_translate(protocol: u8, called: [u8; 2], backend: [u8; 2]) -> bool {
     protocol != SCTP || called == backend

@@ -3,18 +3,29 @@
 //! The copy is what the next pass compares with, so that it writes differences only.
 
 use std::mem::discriminant;
+use std::time::{Duration, Instant};
 
 use landbridge_agent_mesh::{MapContents, MapWrite, ServiceSpec};
-use landbridge_bpf_loader::{Datapath, DatapathMaps, MapError};
+use landbridge_bpf_loader::{Datapath, DatapathMaps, MapError, MapSizes};
 use landbridge_bpf_maps::identity;
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::MapUsage;
+use tracing::{info, warn};
+
+/// Programs fill the map of sockets between two checks, so it has this many times the entries in use.
+const ROOM_FOR_SOCKETS: u32 = 16;
+/// Pause after a growth has failed, for example for lack of memory. An attempt delays all writes.
+const GROWTH_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct Maps {
     pub(super) datapath: Datapath,
     /// Content of the maps.
     actual: MapContents,
+    /// Whether a service has had session affinity.
+    has_affinity: bool,
+    /// When the last attempt to get larger maps was made, if it has failed.
+    failed_growth: Option<Instant>,
 }
 
 /// Result of a list of writes.
@@ -24,6 +35,7 @@ pub(super) struct Outcome {
     pub(super) failed: usize,
     /// The first failed write and its error.
     pub(super) error: Option<String>,
+    is_service_without_room: bool,
 }
 
 impl Maps {
@@ -42,7 +54,8 @@ impl Maps {
                 .map(|(key, (settings, backends))| (key, ServiceSpec { settings, backends }))
                 .collect(),
         };
-        Ok(Self { datapath, actual })
+        let has_affinity = actual.services.values().any(|spec| spec.settings.affinity_seconds > 0);
+        Ok(Self { datapath, actual, has_affinity, failed_growth: None })
     }
 
     pub(super) fn actual(&self) -> &MapContents {
@@ -55,20 +68,96 @@ impl Maps {
     /// skipped, too. The writes count as one change, so that the programs drop their cache of known flows
     /// only once.
     pub(super) fn write(&mut self, writes: &[MapWrite]) -> Outcome {
-        let Self { datapath, actual } = self;
+        self.make_room(writes);
+        let outcome = self.write_as_one_change(writes);
+        if outcome.is_service_without_room {
+            // The free entries between services may be scattered.
+            let reserved = *self.datapath.reserved();
+            let (backends, tables) = (reserved.backends.saturating_add(1), reserved.tables.saturating_add(1));
+            self.grow(&MapSizes { backends, tables, ..reserved });
+        }
+        outcome
+    }
+
+    /// Lets maps grow, so that all writes fit.
+    fn make_room(&mut self, writes: &[MapWrite]) {
+        let MapContents { ipcache, policy, services, .. } = &self.actual;
+        let (mut ipcache, mut policy, mut services) = (ipcache.len(), policy.len(), services.len());
+        let (mut backends, mut tables) = (0, 0);
+        for write in writes {
+            match write {
+                MapWrite::UpsertIpcache(..) => ipcache += 1,
+                MapWrite::UpsertPolicy(..) => policy += 1,
+                MapWrite::SetService(_, spec) => {
+                    let room = spec.room();
+                    (services, backends, tables) = (services + 1, backends + room.0, tables + room.1);
+                    self.has_affinity |= spec.settings.affinity_seconds > 0;
+                }
+                _ => {}
+            }
+        }
+        let used = self.datapath.used_by_services();
+        // Hashes are faster while they are half empty, and arrays have gaps between services.
+        let twice = |used: u32, more| len(more).saturating_add(used).saturating_mul(2);
+        self.grow(&MapSizes {
+            ipcache: twice(0, ipcache),
+            policy: twice(0, policy),
+            services: twice(0, services),
+            backends: twice(used.0, backends),
+            tables: twice(used.1, tables),
+            affinity: if self.has_affinity { u32::MAX } else { 0 },
+            ..*self.datapath.reserved()
+        });
+    }
+
+    pub(super) fn make_room_for_sockets(&mut self) {
+        let reserved = *self.datapath.reserved();
+        if reserved.sockets < self.datapath.sizes().sockets {
+            // If they cannot be counted, the map gets its full size.
+            let used = self.datapath.used_by_sockets().unwrap_or(u32::MAX);
+            self.grow(&MapSizes { sockets: used.saturating_mul(ROOM_FOR_SOCKETS), ..reserved });
+        }
+    }
+
+    fn grow(&mut self, needed: &MapSizes) {
+        if self.failed_growth.is_some_and(|failed| failed.elapsed() < GROWTH_RETRY_INTERVAL) {
+            return;
+        }
+        let start = Instant::now();
+        match self.datapath.grow(needed) {
+            Ok(false) => self.failed_growth = None,
+            Ok(true) => {
+                let now_mib = self.datapath.reserved().memory().empty >> 20;
+                info!(now_mib, took_ms = start.elapsed().as_millis(), "BPF maps have grown");
+                self.failed_growth = None;
+            }
+            Err(error) => {
+                if self.failed_growth.replace(start).is_none() {
+                    warn!(error = chain(&error), "BPF maps cannot grow, retrying");
+                }
+            }
+        }
+    }
+
+    fn write_as_one_change(&mut self, writes: &[MapWrite]) -> Outcome {
+        let Self { datapath, actual, .. } = self;
         if writes.iter().all(is_service_write) {
             return write_all(datapath, actual, writes);
         }
         let written = datapath.change(|tables| write_all(tables, actual, writes));
-        written.unwrap_or_else(|error| Outcome { failed: writes.len(), error: Some(chain(&error)) })
+        written.unwrap_or_else(|error| Outcome {
+            failed: writes.len(),
+            error: Some(chain(&error)),
+            ..Outcome::default()
+        })
     }
 
     /// Returns the usage of the maps that reject new entries when they are full.
     pub(super) fn usage(&self) -> Vec<MapUsage> {
-        let sizes = self.datapath.sizes();
+        let sizes =
+            if self.failed_growth.is_some() { self.datapath.reserved() } else { self.datapath.sizes() };
         let MapContents { ipcache, cidrs, ip_blocks, nodes: _, endpoints, policy, sources, services } =
             &self.actual;
-        let len = |len: usize| u32::try_from(len).unwrap_or(u32::MAX);
         let (backends, tables) = self.datapath.used_by_services();
         let usage = [
             ("ipcache", len(ipcache.len()), sizes.ipcache),
@@ -85,6 +174,10 @@ impl Maps {
             .map(|(name, entries, size)| MapUsage { name: name.to_owned(), entries, size, evicts: false })
             .collect()
     }
+}
+
+fn len(len: usize) -> u32 {
+    u32::try_from(len).unwrap_or(u32::MAX)
 }
 
 /// Returns whether a policy is incomplete without this write: entries of its set, and the CIDRs of its rules.
@@ -119,6 +212,8 @@ fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapW
                 Err(error) => {
                     outcome.error.get_or_insert_with(|| format!("{write:?}: {}", chain(&error)));
                     outcome.failed += 1;
+                    outcome.is_service_without_room |=
+                        is_service_write(write) && matches!(error, MapError::Full { .. });
                     is_policy_complete &= !is_policy_write(write);
                 }
             }

@@ -6,12 +6,13 @@ use std::ops::RangeInclusive;
 
 use landbridge_kvstore_schema::{
     ExternalAccess, LabelExpression, LabelOperator, LandbridgeRecord, LocalPort, LocalService,
-    NamespacedName, Policy, PolicyPort, PolicyRule, Protocol, Selector,
+    NamespacedName, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
 };
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::wait_until;
 
-use crate::mesh::report;
+use crate::mesh::{report, until_reached};
+use crate::ping_pong::PingPong;
 use crate::policy::put_policy;
 use crate::world::{World, v4};
 
@@ -34,6 +35,39 @@ fn egress(pod: &str, ports: RangeInclusive<u16>, ping: bool) -> Policy {
         egress: Some(rules.collect()),
         ..Policy::default()
     }
+}
+
+#[test]
+fn connections_continue_while_a_map_grows() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+        return;
+    }
+    let world = World::start("growth");
+    let agent = world.start_agent("a1");
+    world.add_pod(&agent, "a1p1");
+    let neighbour = world.add_pod(&agent, "a1p2");
+    let node = world.host("a1").addresses().unwrap()[0];
+    let reaches_node = || world.host("a1p1").reaches(node).unwrap();
+    until_reached(&world, "a1p1", neighbour);
+    let connection = PingPong::start(&world.host("a1p1"), &world.host("a1p2"), neighbour);
+    connection.continues();
+
+    // 200 ports of 200 addresses are more rules than the map has at first.
+    let mut large = egress("a1p1", 1..=200, true);
+    let peer = |at| {
+        let range = format!("192.0.2.{at}/32").parse().unwrap();
+        PolicyPeer::Addresses { range, except: Vec::new(), mesh: false }
+    };
+    large.egress.as_mut().unwrap()[1].peers = Some((1..=200).map(peer).collect());
+    put_policy(&world, "large", &large);
+    wait_until("the map to grow", || agent.process.log().contains("BPF maps have grown"));
+    connection.continues();
+    connection.stop();
+    // The attached programs read the new map.
+    put_policy(&world, "large", &egress("a1p1", 1..=3, false));
+    wait_until("the policy to deny pings", || !reaches_node());
+    put_policy(&world, "large", &egress("a1p1", 1..=3, true));
+    wait_until("the policy to allow pings", reaches_node);
 }
 
 #[test]

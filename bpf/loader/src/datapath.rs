@@ -8,17 +8,18 @@ use aya::{Ebpf, EbpfLoader};
 use landbridge_bpf_maps::{MAX_UPLINKS, NodeConfig};
 
 use crate::datapath_maps::DatapathMaps;
-use crate::error::DatapathError;
+use crate::error::{DatapathError, MapError};
 use crate::events::Events;
+use crate::growth;
 use crate::hooks::{
     self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, OVERLAY_PROGRAMS, UPLINK_PROGRAMS,
 };
 use crate::kernel_features::{Feature, Kernel};
 use crate::map_sizes::MapSizes;
-use crate::map_specs;
+use crate::map_specs::{self, SOCKET_SERVICE};
 use crate::map_usage::MapUsage;
 use crate::object::Build;
-use crate::sockets::{ConnectedSockets, namespace_cookie};
+use crate::sockets::{ConnectedSockets, SocketMap, namespace_cookie};
 use crate::tail_calls;
 use crate::upgrade::{self, MAPS};
 
@@ -75,6 +76,20 @@ pub struct Datapath {
     older: Vec<(u32, PathBuf)>,
     /// Why the kernel did not load the programs for drills.
     rejected_faults: Option<String>,
+    /// For the programs that use larger maps.
+    build: Build,
+    config: NodeConfig,
+    /// Present sizes of the maps. Those in `options` are their limits.
+    reserved: MapSizes,
+    socket_map: SocketMap,
+    /// A growth whose programs are not all attached yet.
+    growth: Option<Growth>,
+}
+
+/// Larger maps that are filled.
+struct Growth {
+    names: Vec<&'static str>,
+    socket_map: Option<SocketMap>,
 }
 
 impl Datapath {
@@ -87,7 +102,15 @@ impl Datapath {
     /// # Errors
     /// [`DatapathError`]. Programs are attached only after all of them have been loaded.
     pub fn open(options: &DatapathOptions) -> Result<Self, DatapathError> {
-        Self::open_with(options, Build::Released)
+        Self::open_with(options, Build::Released, options.sizes)
+    }
+
+    /// Like [`Datapath::open`], but large maps start small. Call [`Datapath::grow`] before they are full.
+    ///
+    /// # Errors
+    /// See [`Datapath::open`].
+    pub fn open_growing(options: &DatapathOptions) -> Result<Self, DatapathError> {
+        Self::open_with(options, Build::Released, growth::first_sizes(&options.pins, &options.sizes)?)
     }
 
     /// Like [`Datapath::open`], with the programs of this build.
@@ -96,10 +119,10 @@ impl Datapath {
     /// See [`Datapath::open`].
     #[cfg(feature = "trial")]
     pub fn open_build(options: &DatapathOptions, build: Build) -> Result<Self, DatapathError> {
-        Self::open_with(options, build)
+        Self::open_with(options, build, options.sizes)
     }
 
-    fn open_with(options: &DatapathOptions, build: Build) -> Result<Self, DatapathError> {
+    fn open_with(options: &DatapathOptions, build: Build, reserved: MapSizes) -> Result<Self, DatapathError> {
         let kernel = Kernel::probe()?;
         let newest = if kernel.has(Feature::TcxLinks) { Attachment::Tcx } else { Attachment::Clsact };
         let attachment = options.attachment.unwrap_or(newest);
@@ -119,18 +142,20 @@ impl Datapath {
             ..options.config
         };
         let pins = upgrade::directory(&options.pins);
-        upgrade::set_aside_resized(&options.pins, &options.sizes)?;
+        growth::remove_unfinished(&pins.join(MAPS))?;
+        upgrade::set_aside_resized(&options.pins, &reserved)?;
         let older = upgrade::older(&options.pins)?;
-        older.iter().try_for_each(|older| upgrade::move_pins(older, &pins, &options.sizes))?;
-        let mut object = load_pinned(build, &pins.join(MAPS), config, &options.sizes)?;
+        older.iter().try_for_each(|older| upgrade::move_pins(older, &pins, &reserved))?;
+        let mut object = load_pinned(build, &pins.join(MAPS), config, &reserved)?;
         hooks::load_programs(&mut object)?;
         // Without them, the datapath works as well.
         let rejected_faults = hooks::load_faults(&mut object).err().map(|error| error.to_string());
-        let usage = Some(MapUsage::take(&mut object, &config, &options.sizes)?);
-        let maps = DatapathMaps::take(&mut object, &options.sizes)?
+        let usage = MapUsage::take(&mut object, &config, &options.sizes)?;
+        let socket_map = usage.sockets.clone();
+        let maps = DatapathMaps::take(&mut object, &reserved)?
             .ok_or_else(|| DatapathError::DamagedServices(options.pins.clone()))?;
         let events = Some(Events::take(&mut object)?);
-        let sockets = Some(ConnectedSockets::take(&mut object)?);
+        let sockets = Some(ConnectedSockets::take(&mut object, socket_map.clone())?);
         let options = options.clone();
         let mut datapath = Self {
             object,
@@ -138,12 +163,17 @@ impl Datapath {
             maps,
             events,
             sockets,
-            usage,
+            usage: Some(usage),
             kernel,
             attachment,
             options,
             older,
             rejected_faults,
+            build,
+            config,
+            reserved,
+            socket_map,
+            growth: None,
         };
         if datapath.older.is_empty() {
             datapath.attach()?;
@@ -151,8 +181,75 @@ impl Datapath {
         Ok(datapath)
     }
 
+    /// Sizes up to which the maps can grow.
     pub fn sizes(&self) -> &MapSizes {
         &self.options.sizes
+    }
+
+    /// Present sizes of the maps.
+    pub fn reserved(&self) -> &MapSizes {
+        &self.reserved
+    }
+
+    /// Number of entries in the map `sockets`, which the programs fill.
+    ///
+    /// # Errors
+    /// [`MapError::Kernel`].
+    pub fn used_by_sockets(&self) -> Result<u32, MapError> {
+        self.socket_map.count()
+    }
+
+    /// Replaces the maps that are smaller than `needed` by larger ones with the same entries. Returns whether there were any.
+    ///
+    /// It loads all programs again then. Packets and connections are not affected.
+    ///
+    /// # Errors
+    /// [`DatapathError`]. The call can be repeated.
+    pub fn grow(&mut self, needed: &MapSizes) -> Result<bool, DatapathError> {
+        self.finish_growth()?;
+        let mut sizes = growth::next_sizes(self.reserved, *needed, self.options.sizes);
+        if self.is_preparing() {
+            // The programs of the older version write to it.
+            sizes.sockets = self.reserved.sockets;
+        }
+        if sizes == self.reserved {
+            return Ok(false);
+        }
+        let (directory, names) = (self.pins.join(MAPS), growth::changed(&self.reserved, &sizes));
+        growth::remove_unfinished(&directory)?;
+        let pins = map_specs::all(&sizes).map(|(name, _)| {
+            (
+                name,
+                if names.contains(&name) { growth::next_pin(&directory, name) } else { directory.join(name) },
+            )
+        });
+        let pins: Vec<_> = pins.iter().map(|(name, path)| (*name, path.as_path())).collect();
+        let mut object = load(self.build, &pins, self.config, &sizes)?;
+        hooks::load_programs(&mut object)?;
+        if self.rejected_faults.is_none() {
+            hooks::load_faults(&mut object)?;
+        }
+        names.iter().try_for_each(|name| growth::fill(&directory, name))?;
+        let socket_map = names.contains(&SOCKET_SERVICE).then(|| SocketMap::take(&mut object)).transpose()?;
+        self.maps = DatapathMaps::take(&mut object, &sizes)?
+            .ok_or_else(|| DatapathError::DamagedServices(self.options.pins.clone()))?;
+        (self.object, self.reserved, self.growth) = (object, sizes, Some(Growth { names, socket_map }));
+        self.finish_growth().map(|()| true)
+    }
+
+    /// Pins the larger maps under their names, and attaches their programs.
+    fn finish_growth(&mut self) -> Result<(), DatapathError> {
+        let Some(Growth { names, socket_map }) = &self.growth else { return Ok(()) };
+        let socket_map = socket_map.clone();
+        growth::replace_pins(&self.pins.join(MAPS), names)?;
+        if !self.is_preparing() {
+            self.replace_programs()?;
+            hooks::refresh(&mut self.object, &self.pins.join(FAULTS), &FAULT_PROGRAMS, self.attachment)?;
+            hooks::refresh(&mut self.object, &self.pins.join(DELAY), &DELAY_PROGRAMS, self.attachment)?;
+        }
+        socket_map.map(|larger| self.socket_map.replace(&larger)).transpose()?;
+        self.growth = None;
+        Ok(())
     }
 
     /// Whether programs of an older version are still attached. [`Datapath::take_over`] replaces them.
@@ -161,13 +258,14 @@ impl Datapath {
     }
 
     /// Replaces the programs of an older version and deletes its pins. Does nothing if there is no older
-    /// version.
+    /// version, except to complete a [growth](Self::grow) that has failed.
     ///
     /// Fill the maps before: they do not have the entries of the old ones.
     ///
     /// # Errors
     /// [`DatapathError`]. The call can be repeated.
     pub fn take_over(&mut self) -> Result<(), DatapathError> {
+        self.finish_growth()?;
         if self.older.is_empty() {
             return Ok(());
         }
@@ -178,9 +276,13 @@ impl Datapath {
     }
 
     fn attach(&mut self) -> Result<(), DatapathError> {
-        tail_calls::set_all(&mut self.object)?;
         // Those of an earlier process, whose drill has to begin again.
         self.detach_faults()?;
+        self.replace_programs()
+    }
+
+    fn replace_programs(&mut self) -> Result<(), DatapathError> {
+        tail_calls::set_all(&mut self.object)?;
         let options = self.options.clone();
         let endpoints = self.endpoint_links();
         hooks::refresh(&mut self.object, &endpoints, &ENDPOINT_PROGRAMS, self.attachment)?;

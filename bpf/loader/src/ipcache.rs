@@ -3,12 +3,14 @@
 //! [`landbridge_bpf_verdict::ipcache`] decides what is written where, and in which order.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
+use aya::maps::{Map, MapData};
 use landbridge_bpf_maps::{Address, IpcacheEntry, IpcacheLine};
 use landbridge_bpf_verdict::ipcache::{Storage, add, entries, index_of, remove, replace};
 
 use crate::error::MapError;
-use crate::map_specs::IPCACHE;
+use crate::map_specs::{self, IPCACHE};
 use crate::mmap_array::MmapArray;
 use crate::typed_map::{Entries, KernelMap};
 
@@ -31,6 +33,16 @@ impl Ipcache {
         let in_lines: usize = (0..ipcache.lines.len()).map(|index| ipcache.entries_of(index).count()).sum();
         ipcache.len = u32::try_from(in_lines + in_rest).unwrap_or(u32::MAX);
         Ok(ipcache)
+    }
+
+    /// Opens the pins of both maps.
+    pub(crate) fn open(lines: &Path, rest: &Path) -> Result<Self, MapError> {
+        let open = |pin| MapData::from_pin(pin).map_err(MapError::reading(IPCACHE));
+        let len = map_specs::read(IPCACHE, lines)?.max_entries;
+        Self::new(
+            MmapArray::new(IPCACHE, len, &Map::Array(open(lines)?))?,
+            KernelMap::new(IPCACHE, len, Map::HashMap(open(rest)?))?,
+        )
     }
 
     fn entries_of(&self, index: u32) -> impl Iterator<Item = (Address, IpcacheEntry)> + use<> {

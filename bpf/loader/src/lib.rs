@@ -19,6 +19,7 @@
 //! | attach a program to a hook | `hooks.rs` |
 //! | load, take over and remove the datapath | `datapath.rs` |
 //! | upgrade from another map layout | `upgrade.rs` |
+//! | let a map start small and grow | `growth.rs` |
 //! | support another kernel | `kernel_features.rs` |
 //!
 //! Invariants:
@@ -42,6 +43,7 @@ mod datapath_maps;
 mod error;
 mod events;
 mod generation;
+mod growth;
 mod hooks;
 mod ipcache;
 mod kernel_features;

@@ -12,7 +12,8 @@ use crate::map_specs::{self, MapSpec};
 /// [`Datapath::take_over`](crate::Datapath::take_over).
 ///
 /// `cidrs`, `endpoints`, `policy`, `services` and `sources` take memory as they fill. All others take it at
-/// once.
+/// once. With [`Datapath::open_growing`](crate::Datapath::open_growing), `ipcache`, `policy`, `services`, `backends`, `tables`,
+/// `affinity` and `sockets` start smaller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapSizes {
     /// Addresses of all pods and nodes of the mesh. 64 bytes each.

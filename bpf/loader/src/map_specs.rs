@@ -49,7 +49,7 @@ pub(crate) const EVENT_CONTROL: &str = "EVENT_CONTROL";
 pub(crate) const EVENT_BUDGET: &str = "EVENT_BUDGET";
 pub(crate) const STEPS: &str = "STEPS";
 pub(crate) const SOURCES: &str = "SOURCES";
-const AFFINITY: &str = "AFFINITY";
+pub(crate) const AFFINITY: &str = "AFFINITY";
 pub(crate) const CONNECTIONS: &str = "CONNECTIONS";
 pub(crate) const CONNECTION_STATES: &str = "CONNECTION_STATES";
 const KNOWN_FLOWS: &str = "KNOWN_FLOWS";
@@ -150,7 +150,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 30] {
 ///
 /// With each map comes the first [`SCHEMA`](landbridge_bpf_maps::SCHEMA) in which its entries have their
 /// present meaning.
-pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 9] = [
+const KEPT_ON_UPGRADE: [(&str, u32); 9] = [
     (CONNECTION_STATES, 9),
     (CONNECTIONS, 9),
     (MASQUERADE, 3),
@@ -161,6 +161,11 @@ pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 9] = [
     (METRICS, 1),
     (UNWRITTEN, 8),
 ];
+
+/// Whether an upgrade from this layout keeps a map.
+pub(crate) fn is_kept(name: &str, schema: u32) -> bool {
+    KEPT_ON_UPGRADE.iter().any(|(kept, since)| *kept == name && *since <= schema)
+}
 
 #[cfg(feature = "trial")]
 pub(crate) fn of_lru_map(map: LruMap, sizes: &MapSizes) -> (&'static str, MapSpec) {

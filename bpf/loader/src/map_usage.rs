@@ -3,28 +3,25 @@
 //! These maps never report an error: when entries in use fill them, they evict entries in use.
 
 use std::fmt;
-use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::Duration;
 
 use aya::Ebpf;
-use aya::maps::{Map, MapData, PerCpuArray};
-use landbridge_bpf_maps::{
-    ConnectionEntry, ConnectionKey, Direction, LruMap, NodeConfig, SocketTranslation, identity,
-};
+use aya::maps::{MapData, PerCpuArray};
+use landbridge_bpf_maps::{ConnectionEntry, ConnectionKey, Direction, LruMap, NodeConfig, identity};
 use landbridge_bpf_verdict::{conntrack::is_alive, identity::is_allocated};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-use crate::batch;
 use crate::connections::Connections;
 use crate::datapath_maps::take;
 use crate::error::{DatapathError, MapError};
 use crate::map_sizes::MapSizes;
-use crate::map_specs::{CONNECTION_STATES, CONNECTIONS, SOCKET_SERVICE, UNWRITTEN};
+use crate::map_specs::{CONNECTION_STATES, CONNECTIONS, UNWRITTEN};
+use crate::sockets::SocketMap;
 
 /// Counts the entries in use, and the entries that found no room.
 pub struct MapUsage {
     connections: Connections,
-    sockets: OwnedFd,
+    pub(crate) sockets: SocketMap,
     unwritten: PerCpuArray<MapData, u64>,
     sizes: MapSizes,
     is_masquerading: bool,
@@ -53,7 +50,7 @@ impl MapUsage {
                 object.map(CONNECTIONS).ok_or(DatapathError::Missing(CONNECTIONS))?,
                 sizes,
             )?,
-            sockets: share(object, SOCKET_SERVICE)?,
+            sockets: SocketMap::take(object)?,
             unwritten: PerCpuArray::try_from(unwritten).map_err(MapError::reading(UNWRITTEN))?,
             sizes: *sizes,
             is_masquerading: config.flags & NodeConfig::MASQUERADE != 0,
@@ -70,7 +67,7 @@ impl MapUsage {
     /// [`MapError::Kernel`].
     pub fn in_use(&self) -> Result<[InUse; 4], MapError> {
         let now = now();
-        let [mut connections, mut to_services, mut masqueraded, mut local_backends, mut sockets] = [0u32; 5];
+        let [mut connections, mut to_services, mut masqueraded, mut local_backends] = [0u32; 4];
         let count = |key: ConnectionKey, entry: ConnectionEntry| {
             if !is_alive(&entry, now) {
                 return;
@@ -92,14 +89,12 @@ impl MapUsage {
             });
         };
         self.connections.each(count);
-        batch::read(self.sockets.as_fd(), |_: u64, _: SocketTranslation| sockets += 1)
-            .map_err(|source| MapError::reading(SOCKET_SERVICE)(source.into()))?;
         // Each translated connection has an entry for each direction.
         Ok([
             (LruMap::Connections, connections),
             (LruMap::ServiceFlows, 2 * to_services),
             (LruMap::Masquerade, 2 * masqueraded.saturating_sub(local_backends)),
-            (LruMap::Sockets, sockets),
+            (LruMap::Sockets, self.sockets.count()?),
         ]
         .map(|(map, entries)| InUse { map, entries, size: self.sizes.of(map).1 }))
     }
@@ -122,15 +117,6 @@ impl MapUsage {
 /// Whether traffic from pods to this identity is masqueraded.
 const fn is_world(identity: u32) -> bool {
     !matches!(identity, identity::HOST | identity::REMOTE_NODE) && !is_allocated(identity)
-}
-
-/// Duplicates the descriptor of a map, which stays in the object.
-fn share(object: &Ebpf, name: &'static str) -> Result<OwnedFd, DatapathError> {
-    let Some(Map::LruHashMap(map) | Map::HashMap(map)) = object.map(name) else {
-        return Err(DatapathError::Missing(name));
-    };
-    let shared = map.fd().as_fd().try_clone_to_owned();
-    Ok(shared.map_err(|source| MapError::reading(name)(source.into()))?)
 }
 
 /// The kernel's monotonic clock in nanoseconds, as the programs read it.

@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use aya::Ebpf;
 use aya::maps::{Array, HashMap, IterableMap as _, MapData, MapError as KernelError};
 use landbridge_bpf_maps::{ConnectedSocket, SocketTranslation};
 use rustix::net::{AddressFamily, SocketType};
 
-use crate::batch;
 use crate::datapath_maps::take;
 use crate::error::{DatapathError, MapError};
 use crate::map_specs::{CONNECTED, SOCKET_SERVICE};
+use crate::{batch, growth};
 
 /// Cookie of the calling thread's network namespace, a number that the kernel never reuses.
 ///
@@ -34,18 +35,54 @@ pub fn namespace_cookie() -> io::Result<u64> {
     if outcome == 0 { Ok(cookie) } else { Err(io::Error::last_os_error()) }
 }
 
+type Translations = HashMap<MapData, u64, SocketTranslation>;
+
+/// The `SOCKET_SERVICE` map. Its readers share it, because a larger map may replace it.
+#[derive(Clone)]
+pub(crate) struct SocketMap(Arc<RwLock<Translations>>);
+
+impl SocketMap {
+    pub(crate) fn take(object: &mut Ebpf) -> Result<Self, DatapathError> {
+        let map =
+            HashMap::try_from(take(object, SOCKET_SERVICE)?).map_err(MapError::reading(SOCKET_SERVICE))?;
+        Ok(Self(Arc::new(RwLock::new(map))))
+    }
+
+    fn current(&self) -> RwLockReadGuard<'_, Translations> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn each(&self, mut visit: impl FnMut(SocketTranslation)) -> Result<(), MapError> {
+        batch::read(self.current().map().fd().as_fd(), |_: u64, translation| visit(translation))
+            .map_err(|source| MapError::reading(SOCKET_SERVICE)(source.into()))
+    }
+
+    pub(crate) fn count(&self) -> Result<u32, MapError> {
+        let mut count = 0;
+        self.each(|_| count += 1)?;
+        Ok(count)
+    }
+
+    /// Continues with a larger map, once the programs use it. Adds the sockets that have connected since it was filled.
+    pub(crate) fn replace(&self, larger: &Self) -> Result<(), MapError> {
+        let [mut old, mut new] =
+            [self, larger].map(|map| map.0.write().unwrap_or_else(PoisonError::into_inner));
+        growth::copy::<u64, SocketTranslation>(SOCKET_SERVICE, old.map(), new.map())?;
+        std::mem::swap(&mut *old, &mut *new);
+        Ok(())
+    }
+}
+
 /// Looks up the service that a connected socket has called.
 pub struct ConnectedSockets {
     connected: Array<MapData, ConnectedSocket>,
     /// Sockets that found their entry of the array in use.
-    rest: HashMap<MapData, u64, SocketTranslation>,
+    rest: SocketMap,
 }
 
 impl ConnectedSockets {
-    pub(crate) fn take(object: &mut Ebpf) -> Result<Self, DatapathError> {
+    pub(crate) fn take(object: &mut Ebpf, rest: SocketMap) -> Result<Self, DatapathError> {
         let connected = Array::try_from(take(object, CONNECTED)?).map_err(MapError::reading(CONNECTED))?;
-        let rest =
-            HashMap::try_from(take(object, SOCKET_SERVICE)?).map_err(MapError::reading(SOCKET_SERVICE))?;
         Ok(Self { connected, rest })
     }
 
@@ -61,10 +98,9 @@ impl ConnectedSockets {
             }
         })
         .map_err(|source| MapError::reading(CONNECTED)(source.into()))?;
-        batch::read(self.rest.map().fd().as_fd(), |_: u64, translation: SocketTranslation| {
+        self.rest.each(|translation| {
             found.insert(translation);
-        })
-        .map_err(|source| MapError::reading(SOCKET_SERVICE)(source.into()))?;
+        })?;
         Ok(found)
     }
 
@@ -80,7 +116,7 @@ impl ConnectedSockets {
         if socket.socket_cookie == cookie {
             return Ok(Some(socket.translation));
         }
-        match self.rest.get(&cookie, 0) {
+        match self.rest.current().get(&cookie, 0) {
             Ok(translation) => Ok(Some(translation)),
             Err(KernelError::KeyNotFound) => Ok(None),
             Err(error) => Err(MapError::reading(SOCKET_SERVICE)(error)),

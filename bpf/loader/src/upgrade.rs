@@ -21,7 +21,7 @@ use landbridge_bpf_maps::SCHEMA;
 use crate::error::DatapathError;
 use crate::hooks::{create_directory, directories, remove_directory};
 use crate::map_sizes::MapSizes;
-use crate::map_specs::{self, KEPT_ON_UPGRADE, MapSpec};
+use crate::map_specs::{self, MapSpec};
 
 /// Directory with the maps of a version. The other directories have links.
 pub(crate) const MAPS: &str = "maps";
@@ -97,8 +97,7 @@ pub(crate) fn move_pins(
     create_directory(&maps)?;
     for (name, wanted) in map_specs::all(sizes) {
         let pin = older.join(MAPS).join(name);
-        let is_kept = KEPT_ON_UPGRADE.iter().any(|(kept, since)| *kept == name && since <= schema);
-        if !is_kept || !pin.exists() || maps.join(name).exists() {
+        if !map_specs::is_kept(name, *schema) || !pin.exists() || maps.join(name).exists() {
             continue;
         }
         if map_specs::read(name, &pin)? == wanted {
@@ -135,7 +134,7 @@ fn remove(pin: &Path) -> Result<(), DatapathError> {
     }
 }
 
-fn rename(from: &Path, to: &Path) -> Result<(), DatapathError> {
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), DatapathError> {
     match fs::rename(from, to) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
             Err(DatapathError::Directory { action: "move", path: from.to_owned(), source })

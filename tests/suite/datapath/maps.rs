@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use landbridge_bpf_loader::maps::{
     Address, Backend, CidrKey, Endpoint, Fault, FaultTarget, IPV4_PREFIX_BITS, IpcacheEntry, NodeConfig,
-    NodeEntry, NodeNumber, ServiceKey, ServiceSettings, Uplink,
+    NodeEntry, NodeNumber, SCHEMA, ServiceKey, ServiceSettings, Uplink,
 };
 use landbridge_bpf_loader::{Datapath, DatapathError, MapError, MapSizes};
 use landbridge_lab::requirement::{Requirement, met};
@@ -276,6 +276,52 @@ fn resized_maps_replace_the_old_ones_after_they_are_filled() {
     let mut datapath = open(&options);
     assert!(!datapath.is_preparing());
     assert_eq!(datapath.ipcache().entries().unwrap().into_keys().collect::<Vec<_>>(), [pod(2)]);
+    assert_eq!(std::fs::read_dir(&options.pins).unwrap().count(), 1);
+}
+
+#[test]
+fn maps_grow_with_their_entries_and_keep_their_size_in_the_next_process() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let (_lab, node) = one_node("growth");
+    let mut options = options(&node, 1);
+    let MapSizes { ipcache, services, backends: all_backends, tables, sockets, .. } = MapSizes::default();
+    options.sizes = MapSizes { ipcache, services, backends: all_backends, tables, sockets, ..SIZES };
+    let open = || node.inside(|| Datapath::open_growing(&options)).unwrap().unwrap();
+    let mut datapath = open();
+    // So many that some are in `IPCACHE_REST`.
+    let first = u16::try_from(datapath.reserved().ipcache).unwrap();
+    let entry = |number: u16| (pod(number), IpcacheEntry { identity: number.into(), node: NodeNumber(3) });
+    datapath.ipcache().upsert_all(&(0..first).map(entry).collect::<Vec<_>>()).unwrap();
+    datapath.services().set(service(1), numbered(1), &backends(1, 3)).unwrap();
+    let sockets = datapath.take_sockets().unwrap();
+
+    assert!(node.inside(|| datapath.grow(&options.sizes)).unwrap().unwrap());
+    assert_eq!(sockets.translation(1).unwrap(), None);
+    let (address, value) = entry(first);
+    datapath.ipcache().upsert(&address, &value).unwrap();
+    datapath.services().set(service(2), numbered(2), &backends(4, 2)).unwrap();
+    drop(datapath);
+
+    let mut datapath = open();
+    assert!(!datapath.is_preparing() && *datapath.reserved() == options.sizes);
+    for (address, value) in (0..=first).map(entry) {
+        assert_eq!(datapath.ipcache().get(&address).unwrap(), Some(value));
+    }
+    let expected = [(service(1), (numbered(1), backends(1, 3))), (service(2), (numbered(2), backends(4, 2)))];
+    assert_eq!(datapath.services().entries().unwrap(), expected.into());
+    drop(datapath);
+
+    // An upgrade keeps the map that the programs write. The others start small, and grow before they are used.
+    std::fs::rename(version_folder(&options.pins), options.pins.join(format!("v{}", SCHEMA - 1))).unwrap();
+    let mut datapath = open();
+    assert_eq!(
+        (datapath.reserved().sockets, datapath.reserved().ipcache),
+        (options.sizes.sockets, first.into())
+    );
+    assert!(node.inside(|| datapath.grow(&options.sizes)).unwrap().unwrap() && datapath.is_preparing());
+    node.inside(|| datapath.take_over()).unwrap().unwrap();
     assert_eq!(std::fs::read_dir(&options.pins).unwrap().count(), 1);
 }
 

@@ -15,8 +15,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use landbridge_bpf_loader::PinnedIpcache;
 use landbridge_bpf_loader::maps::Address;
-use landbridge_bpf_loader::{MapSizes, PinnedIpcache};
 use landbridge_kvstore_schema::ClusterName;
 use landbridge_lab::{Deployment, Host, Lab, LabName, LabSpec, PodWiring, Programs, SimulatedKubernetesApi};
 use serde_json::{Value, json};
@@ -73,9 +73,9 @@ pub(super) fn measure(programs: &Programs, (size, own): (Size, OwnSize)) -> Resu
 
         let Source::Kubernetes(api) = &publisher.source else { bail!("the source is not Kubernetes") };
         let pods = own.pods().map(|pod| (pod.address().into(), [pod.object(), pod.changed_object()]));
-        let ipcache = PinnedIpcache::open(&pins, &MapSizes::default())?;
-        let mut load = Load { api, ipcache, pods: pods.collect() };
+        // A larger map replaces the ipcache while it fills.
         usage::wait_until_calm(agent)?;
+        let mut load = Load { api, ipcache: PinnedIpcache::open(&pins)?, pods: pods.collect() };
         load.run(WARM_UP_ROUNDS)?;
         usage::wait_until_calm(agent)?;
         let mut times = load.run(ROUNDS)?;
