@@ -3,9 +3,8 @@
 #   docker build --file deploy/Dockerfile --tag registry.example/landbridge:0.1.0 .
 
 FROM debian:bookworm AS build
-RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates curl gcc git libc6-dev
-RUN curl --fail --silent --show-error https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain 1.95.0
-ENV PATH=/root/.cargo/bin:$PATH
+# `rustc-web` is Debian's current Rust. Setup installs all other tools.
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates cargo-web gcc git libc6-dev rustc-web
 WORKDIR /landbridge
 COPY . .
 RUN cargo xtask setup --without-kubernetes && cargo xtask images --root /image
