@@ -167,9 +167,9 @@ impl Policies {
     ///
     /// `is_own`: it is an identity of this cluster.
     pub(crate) fn need_labels_of(&self, identity: NumericIdentity, labels: &Labels, is_own: bool) -> bool {
-        let names = self.selected.values().flat_map(|selected| &selected.names);
-        let policies = names.filter_map(|name| self.records.get(name));
-        let rules = policies.flat_map(|policy| policy.ingress.iter().chain(&policy.egress).flatten());
+        let names: BTreeSet<_> = self.selected.values().flat_map(|selected| &selected.names).collect();
+        let rules =
+            names.into_iter().filter_map(|name| self.records.get(name)).flat_map(peer_addresses::rules);
         // A rule for whole clusters names no identities.
         let selects = |peer: &PolicyPeer| match peer {
             PolicyPeer::Pods(pods) => selector::clusters(pods).is_none() && pods.selects(labels),

@@ -68,7 +68,7 @@ impl PolicyContext<'_> {
     }
 }
 
-fn rules(policy: &Policy) -> impl Iterator<Item = &PolicyRule> {
+pub(super) fn rules(policy: &Policy) -> impl Iterator<Item = &PolicyRule> {
     policy.ingress.iter().chain(&policy.egress).flatten()
 }
 
