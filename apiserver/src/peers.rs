@@ -14,7 +14,6 @@
 
 pub mod admission;
 pub mod compatibility;
-mod drains;
 mod endpoints;
 pub mod key_files;
 pub mod mirror;
@@ -23,6 +22,7 @@ mod pace;
 mod purge;
 mod renewal;
 pub mod shared_keys;
+mod shared_records;
 pub mod state;
 mod watcher;
 
@@ -45,13 +45,13 @@ use tracing::warn;
 pub(crate) use self::purge::mirrored_clusters;
 
 use self::admission::AdmissionRules;
-use self::drains::DrainCopier;
 use self::endpoints::EndpointUpdater;
 use self::node_owners::NodeOwners;
 pub(crate) use self::node_owners::copied_nodes;
 use self::pace::Pace;
 use self::renewal::Renewal;
 use self::shared_keys::SharedKeys;
+use self::shared_records::RecordCopier;
 use self::state::{PeerState, Phase};
 use self::watcher::PeerWatcher;
 use crate::addresses::{Addresses, AddressesByCluster, ClusterCidrs};
@@ -335,7 +335,7 @@ impl PeerWatchers {
                     is_unshared: false,
                     confirmed_ca: String::new(),
                 };
-                let drains = DrainCopier {
+                let copier = RecordCopier {
                     peer: name.clone(),
                     local_store: self.context.local_store.clone(),
                     peer_store: client.clone(),
@@ -363,7 +363,7 @@ impl PeerWatchers {
                     is_publisher: self.context.is_publisher.clone(),
                 };
                 tokio::spawn(async {
-                    tokio::join!(watcher.run(), drains.run(), renewal.run(), endpoints.run());
+                    tokio::join!(watcher.run(), copier.run(), renewal.run(), endpoints.run());
                 })
             }
             Err(error) => {

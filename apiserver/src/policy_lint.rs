@@ -97,11 +97,8 @@ impl Linter<'_> {
     fn spec(&mut self, spec: &WrittenSpec) {
         self.subject(spec);
         for rule in &spec.rules {
-            for problem in &rule.problems {
-                self.add(&rule.path, &checks::POLICY_PARTS, format!("the policy {problem}"));
-            }
             let is_unusable = self.unusable.iter().any(|path| path.starts_with(&rule.path));
-            if !is_unusable && rule.problems.is_empty() {
+            if !is_unusable && !rule.has_unknown_labels {
                 self.rule(spec, rule);
             }
         }

@@ -26,7 +26,7 @@ mod session;
 mod state;
 
 pub use keys::{PublisherKeys, publisher_keys};
-pub(crate) use policies::fail_closed;
+pub(crate) use policies::labels_of_other_clusters;
 pub use policies::{normalise, policy_records};
 pub use publication::Publication;
 pub use publisher::{Publisher, PublisherHandle, Timing};

@@ -43,6 +43,7 @@ fn pods_services_and_policies_work_across_clusters() {
     both_clusters_answer_for_a_global_service(&mesh);
     a_policy_denies_one_client_and_allows_the_other(&mesh);
     packets_in_the_tunnel_carry_the_identity(&mesh);
+    a_policy_tells_apart_remote_pods_of_one_identity(&mesh);
     traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
 }
 
@@ -295,6 +296,18 @@ fn a_policy_denies_one_client_and_allows_the_other(mesh: &Mesh) {
     let denied = mesh.send_requests(mesh.b.pod("client-b1").unwrap().host(), vault, 5).unwrap();
     assert_eq!(denied.failed(), 5, "{denied}");
     wait_until("the drops to be counted", || dropped() >= before + 5);
+}
+
+/// Until cluster a publishes the label, the rule denies both clients.
+fn a_policy_tells_apart_remote_pods_of_one_identity(mesh: &Mesh) {
+    let policy = "apiVersion: cilium.io/v2\nkind: CiliumNetworkPolicy\nmetadata: {name: by-name, namespace: shop}\nspec:\n  \
+                  endpointSelector: {matchLabels: {app: vault}}\n  ingressDeny:\n  - fromEndpoints:\n    - matchLabels: \
+                  {io.cilium.k8s.policy.cluster: a, statefulset.kubernetes.io/pod-name: client-a2}\n";
+    let vault = SocketAddr::new(mesh.b.pod("vault").unwrap().address(), WEB_PORT);
+    let connects = |pod| mesh.send_requests(mesh.a.pod(pod).unwrap().host(), vault, 1).unwrap().failed() == 0;
+    wait_until("the second client to connect", || connects("client-a2"));
+    mesh.b.apply("by-name.yaml", policy).unwrap();
+    wait_until("only the named client to be denied", || !connects("client-a2") && connects("client-a1"));
 }
 
 fn packets_in_the_tunnel_carry_the_identity(mesh: &Mesh) {

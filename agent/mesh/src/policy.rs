@@ -43,7 +43,7 @@ use landbridge_kvstore_schema::{
     PolicyPeer, PolicyRule, RecordError, Selector,
 };
 
-use crate::records::{Records, own_record};
+use crate::records::{IpOwner, Records, own_record};
 use crate::topology::Topology;
 use crate::{FullMap, MapContents, MapLimits, Problem};
 
@@ -66,6 +66,8 @@ pub(crate) struct Policies {
     records: BTreeMap<NamespacedName, Policy>,
     /// Records with peers that need their addresses. In `records`, these take their place.
     by_address: BTreeMap<NamespacedName, Policy>,
+    /// Problems with their peers in other clusters, as of the last [`Policies::rule_sets_of`].
+    peer_problems: Vec<Problem>,
     /// Policies that cannot be read, and the pods that they may select.
     unreadable: BTreeMap<NamespacedName, Selector>,
     /// Policies that do not fit into a map, as of the last [`Policies::rule_sets_of`].
@@ -163,10 +165,13 @@ impl Policies {
         self.by_address.values().any(|policy| peer_addresses::include(policy, labels, pod))
     }
 
+    /// Likewise for an address of another cluster.
+    pub(crate) fn need_remote_address(&self, labels: &Labels, owner: &IpOwner) -> bool {
+        self.by_address.values().any(|policy| peer_addresses::depend_on(policy, labels, owner))
+    }
+
     /// Whether the labels of an identity matter for the rules of this node, as of the last [`Policies::rule_sets_of`].
-    ///
-    /// `is_own`: it is an identity of this cluster.
-    pub(crate) fn need_labels_of(&self, identity: NumericIdentity, labels: &Labels, is_own: bool) -> bool {
+    pub(crate) fn need_labels_of(&self, identity: NumericIdentity, labels: &Labels) -> bool {
         let names: BTreeSet<_> = self.selected.values().flat_map(|selected| &selected.names).collect();
         let rules =
             names.into_iter().filter_map(|name| self.records.get(name)).flat_map(peer_addresses::rules);
@@ -177,7 +182,7 @@ impl Policies {
         };
         self.subjects.values().any(|subject| subject.identity == identity)
             || self.receivers.contains(identity)
-            || (is_own && self.by_address.values().any(peer_addresses::selects_pods))
+            || self.by_address.values().any(|policy| peer_addresses::may_include(policy, labels))
             || rules.filter_map(PolicyRule::own_peers).flatten().any(selects)
     }
 
@@ -225,8 +230,10 @@ impl Policies {
         pods: &BTreeMap<NamespacedName, LocalPod>,
         context: &PolicyContext<'_>,
     ) -> (BTreeMap<Subject, EndpointRules>, BTreeMap<PolicyKey, PolicyEntry>) {
+        self.peer_problems.clear();
         for (name, policy) in &self.by_address {
-            let resolved = peer_addresses::with_addresses(policy, context);
+            let (resolved, problem) = peer_addresses::with_addresses(name, policy, context);
+            self.peer_problems.extend(problem);
             if self.records.get(name) != Some(&resolved) {
                 self.records.insert(name.clone(), resolved);
                 self.resolved.remove(name);
@@ -369,13 +376,16 @@ impl Policies {
         ResolvedPolicy::deny_all()
     }
 
-    /// Problems with policies that block the pods that they select.
+    /// Problems with policies that allow less than they should.
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         let unreadable = self.unreadable.keys();
         let without_room = self.without_room.iter();
         let without_room =
             without_room.map(|(name, map)| Problem::PolicyWithoutRoom { policy: name.clone(), map: *map });
-        unreadable.map(|name| Problem::UnreadablePolicy { policy: name.clone() }).chain(without_room)
+        unreadable
+            .map(|name| Problem::UnreadablePolicy { policy: name.clone() })
+            .chain(without_room)
+            .chain(self.peer_problems.iter().cloned())
     }
 }
 

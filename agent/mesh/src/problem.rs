@@ -161,6 +161,16 @@ pub enum Problem {
          not fit into BPF map {} with {} entries; raise --map-size {}=… of the agent", map.name, map.size, map.name
     )]
     SessionsWithoutRoom { service: NamespacedName, map: FullMap },
+    #[error(
+        "policy {policy} selects pods of cluster {cluster} by a label that {cluster} does not publish: the rule allows none of \
+         them, or denies all; if this lasts for minutes, use a label that is part of identities"
+    )]
+    UnpublishedLabels { policy: NamespacedName, cluster: ClusterName },
+    #[error(
+        "policy {policy} selects more than {limit} addresses of cluster {cluster} by a label that identities leave out: the rule \
+         allows none of them, or denies all; use a label that is part of identities"
+    )]
+    TooManyPeers { policy: NamespacedName, cluster: ClusterName, limit: usize },
     #[error("labels of pod {pod} with identity {identity} are not known: its new connections are blocked")]
     UnknownLabels { pod: NamespacedName, identity: u32 },
     #[error("pod {pod} has no network: there is no record of it in this cluster")]

@@ -31,8 +31,8 @@ pub(crate) struct Records {
     nodes: BTreeMap<ObjectName, Node>,
     identities: BTreeMap<NumericIdentity, Labels>,
     ips: BTreeMap<IpOrPrefix, IpOwner>,
-    /// The last named ports of each identity.
-    named_ports: BTreeMap<NumericIdentity, Arc<Vec<NamedPort>>>,
+    /// The last details of each identity.
+    details: BTreeMap<NumericIdentity, Arc<PodDetails>>,
     services: BTreeMap<NamespacedName, RemoteService>,
     /// Values that are not decoded: with an error if they were rejected, without one while the cluster ID is
     /// unknown.
@@ -49,7 +49,14 @@ pub(crate) struct IpOwner {
     /// `namespace/name`. It is a `Box<str>` to save memory, because the mesh may have half a million pods.
     pod: Option<Box<str>>,
     /// `None` without any. Pods with the same identity share them to save memory.
-    named_ports: Option<Arc<Vec<NamedPort>>>,
+    details: Option<Arc<PodDetails>>,
+}
+
+/// The fields of an [`IpIdentityPair`] that only policies need.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct PodDetails {
+    named_ports: Vec<NamedPort>,
+    pod_labels: BTreeMap<String, Option<String>>,
 }
 
 impl Records {
@@ -60,7 +67,7 @@ impl Records {
             nodes: BTreeMap::new(),
             identities: BTreeMap::new(),
             ips: BTreeMap::new(),
-            named_ports: BTreeMap::new(),
+            details: BTreeMap::new(),
             services: BTreeMap::new(),
             undecoded: BTreeMap::new(),
             synced: BTreeSet::new(),
@@ -156,8 +163,9 @@ impl Records {
                 let pair = IpIdentityPair::decode(origin, *ip, value)?;
                 let pod = NamespacedName::new(&pair.namespace, &pair.pod_name).ok();
                 let pod = pod.map(|pod| pod.to_string().into_boxed_str());
-                let named_ports = self.shared_ports(pair.identity, pair.named_ports);
-                let owner = IpOwner { identity: pair.identity, host: pair.host_ip, pod, named_ports };
+                let details = PodDetails { named_ports: pair.named_ports, pod_labels: pair.pod_labels };
+                let details = self.shared(pair.identity, details);
+                let owner = IpOwner { identity: pair.identity, host: pair.host_ip, pod, details };
                 self.ips.insert(*ip, owner);
             }
             RecordName::Service(service) => {
@@ -170,17 +178,13 @@ impl Records {
         Ok(())
     }
 
-    fn shared_ports(
-        &mut self,
-        identity: NumericIdentity,
-        ports: Vec<NamedPort>,
-    ) -> Option<Arc<Vec<NamedPort>>> {
-        if ports.is_empty() {
+    fn shared(&mut self, identity: NumericIdentity, details: PodDetails) -> Option<Arc<PodDetails>> {
+        if details == PodDetails::default() {
             return None;
         }
-        let last = self.named_ports.get(&identity).filter(|last| ***last == ports);
-        let shared = last.map_or_else(|| Arc::new(ports), Arc::clone);
-        self.named_ports.insert(identity, Arc::clone(&shared));
+        let last = self.details.get(&identity).filter(|last| ***last == details);
+        let shared = last.map_or_else(|| Arc::new(details), Arc::clone);
+        self.details.insert(identity, Arc::clone(&shared));
         Some(shared)
     }
 
@@ -190,7 +194,7 @@ impl Records {
             RecordName::Node(node) => drop(self.nodes.remove(node)),
             RecordName::Identity(number) => {
                 self.identities.remove(number);
-                self.named_ports.remove(number);
+                self.details.remove(number);
             }
             RecordName::Ip(ip) => drop(self.ips.remove(ip)),
             RecordName::Service(service) => drop(self.services.remove(service)),
@@ -215,7 +219,7 @@ impl Records {
             identities
                 .map(|(number, labels)| (RecordName::Identity(number), labels.to_string().into_bytes())),
         );
-        self.named_ports.clear();
+        self.details.clear();
         let ips = std::mem::take(&mut self.ips).into_iter();
         values.extend(ips.map(|(ip, owner)| (RecordName::Ip(ip), owner.pair(ip).encode())));
         let services = std::mem::take(&mut self.services).into_iter();
@@ -232,7 +236,12 @@ impl IpOwner {
     }
 
     pub(crate) fn named_ports(&self) -> &[NamedPort] {
-        self.named_ports.as_ref().map(|ports| &ports[..]).unwrap_or_default()
+        self.details.as_ref().map(|details| &details.named_ports[..]).unwrap_or_default()
+    }
+
+    /// See [`IpIdentityPair::pod_labels`].
+    pub(crate) fn pod_labels(&self) -> Option<&BTreeMap<String, Option<String>>> {
+        self.details.as_ref().map(|details| &details.pod_labels)
     }
 
     /// The pod with the address, if the record has a valid name.
@@ -244,6 +253,8 @@ impl IpOwner {
     fn pair(self, ip: IpOrPrefix) -> IpIdentityPair {
         let (namespace, pod_name) =
             self.pod.as_deref().and_then(|pod| pod.split_once('/')).unwrap_or_default();
+        let PodDetails { named_ports, pod_labels } =
+            self.details.map(Arc::unwrap_or_clone).unwrap_or_default();
         IpIdentityPair {
             ip,
             host_ip: self.host,
@@ -253,7 +264,8 @@ impl IpOwner {
             namespace: namespace.to_owned(),
             pod_name: pod_name.to_owned(),
             service_account: String::new(),
-            named_ports: self.named_ports.map(Arc::unwrap_or_clone).unwrap_or_default(),
+            named_ports,
+            pod_labels,
         }
     }
 }

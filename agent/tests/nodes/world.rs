@@ -198,6 +198,7 @@ impl World {
             pod_name: pod.to_owned(),
             service_account: String::new(),
             named_ports: Vec::new(),
+            pod_labels: [].into(),
         };
         self.put(&origin().keyspace.key(&RecordName::Ip(record.ip)), record.encode());
     }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
     AddressType, ClusterName, ClusterService, Drains, Identity, IpIdentityPair, IpPrefix, Kind,
-    LandbridgeRecord, Node, Origin, RecordError, RecordName, Rejection,
+    LandbridgeRecord, Node, Origin, RecordError, RecordName, Rejection, WantedLabels,
 };
 
 use super::node_owners::NodeOwners;
@@ -70,6 +70,15 @@ pub fn admit_drains(value: &[u8]) -> Result<Vec<u8>, RecordError> {
         return Err(RecordError { key, rejection });
     }
     Ok(Drains::decode(&key, value)?.encode())
+}
+
+/// Returns the labels that a peer asks for, without those beyond the limits.
+///
+/// # Errors
+/// [`RecordError`].
+pub(super) fn admit_wanted_labels(value: &[u8]) -> Result<Vec<u8>, RecordError> {
+    let wanted = WantedLabels::decode(&WantedLabels::key().to_string(), value)?;
+    Ok(WantedLabels::limited(wanted.keys, WantedLabels::MAX_KEYS).encode())
 }
 
 /// Identity and addresses that a peer may use.

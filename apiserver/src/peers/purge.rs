@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
-    Area, CLUSTER_CONFIG_PREFIX, ClusterName, Drains, KeyPrefix, Keyspace, Kind, LandbridgeKey,
+    Area, CLUSTER_CONFIG_PREFIX, ClusterName, Drains, KeyPrefix, Keyspace, Kind, LandbridgeKey, WantedLabels,
     certificate_request_key, cluster_config_key, signed_certificate_key, synced_prefix,
 };
 use tracing::info;
@@ -44,7 +44,12 @@ pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
         let prefix: KeyPrefix = keyspace.watch_prefix(kind);
         records += local_store.delete_prefix(prefix.as_str()).await?;
     }
-    for key in [Drains::copy_key(peer), certificate_request_key(peer), signed_certificate_key(peer)] {
+    for key in [
+        Drains::copy_key(peer),
+        WantedLabels::copy_key(peer),
+        certificate_request_key(peer),
+        signed_certificate_key(peer),
+    ] {
         local_store.delete(&key.to_string()).await?;
     }
     local_store.delete(&mark.to_string()).await?;

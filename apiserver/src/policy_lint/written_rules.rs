@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::Facts;
 use crate::objects::{FieldPath, Warnings};
-use crate::publish::{fail_closed, normalise};
+use crate::publish::{labels_of_other_clusters, normalise};
 use crate::source::PolicyManifest;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,8 +33,8 @@ pub(super) struct WrittenRule {
     pub(super) rules: Vec<PolicyRule>,
     /// Its selectors for pods.
     pub(super) peers: Vec<WrittenPeer>,
-    /// Parts that agents cannot evaluate.
-    pub(super) problems: Vec<String>,
+    /// Whether it selects pods of other clusters by labels that identities leave out. Only agents know these.
+    pub(super) has_unknown_labels: bool,
 }
 
 /// A selector for the pods on the other side.
@@ -104,7 +104,7 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn read(&self) -> Option<WrittenSpec> {
-        let (policy, _) = self.policy_with(None)?;
+        let policy = self.policy_with(None)?;
         let mut rules = Vec::new();
         for (field, direction) in DIRECTIONS {
             let written = self.fields.get(field).and_then(Value::as_array).into_iter().flatten();
@@ -124,14 +124,18 @@ impl Reader<'_> {
         rule: &Value,
     ) -> Option<WrittenRule> {
         let read = |rule: &Value| {
-            let (policy, problems) = self.policy_with(Some((field, rule)))?;
+            let policy = self.policy_with(Some((field, rule)))?;
+            let has_unknown_labels =
+                labels_of_other_clusters(&policy, self.facts.identity_labels, self.facts.cluster)
+                    .next()
+                    .is_some();
             let rules = match direction {
                 Direction::Ingress => policy.ingress,
                 Direction::Egress => policy.egress,
             };
-            Some((rules.unwrap_or_default(), problems))
+            Some((rules.unwrap_or_default(), has_unknown_labels))
         };
-        let (rules, problems) = read(rule)?;
+        let (rules, has_unknown_labels) = read(rule)?;
         let lists = PEERS.iter().filter_map(|field| Some((*field, rule.get(field)?.as_array()?)));
         let selectors = lists.flat_map(|(field, list)| {
             let path = path.field(field);
@@ -146,18 +150,16 @@ impl Reader<'_> {
             Some(WrittenPeer { path, selector, names_clusters: peer.to_string().contains(CLUSTER_LABEL) })
         });
         let peers = peers.collect();
-        Some(WrittenRule { path, direction, rules, peers, problems })
+        Some(WrittenRule { path, direction, rules, peers, has_unknown_labels })
     }
 
-    /// Reads the policy with a single rule, or with none. Also returns what agents cannot evaluate.
-    fn policy_with(&self, rule: Option<(&str, &Value)>) -> Option<(Policy, Vec<String>)> {
+    /// Reads the policy with a single rule, or with none.
+    fn policy_with(&self, rule: Option<(&str, &Value)>) -> Option<Policy> {
         let mut spec = self.others.clone();
         spec.extend(rule.map(|(field, rule)| (field.to_owned(), json!([rule]))));
         let object = json!({ "metadata": self.policy.object["metadata"], "spec": spec });
         let read = self.policy.read(&object, &mut Warnings::new()).ok()?;
         let namespace: Option<&ObjectName> = read.name.namespace.as_ref();
-        let mut policy = normalise(read.rules.first()?, namespace, self.facts.cluster);
-        let problems = fail_closed(&mut policy, self.facts.identity_labels, self.facts.cluster);
-        Some((policy, problems))
+        Some(normalise(read.rules.first()?, namespace, self.facts.cluster))
     }
 }

@@ -6,8 +6,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    Area, Keyspace, NamespacedName, Policy, SharedFacts, cluster_config_key, is_local_traffic_key,
-    load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix, service_address_prefix, synced_prefix,
+    Area, Keyspace, NamespacedName, Policy, SharedFacts, WantedLabels, cluster_config_key,
+    is_local_traffic_key, load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix,
+    service_address_prefix, synced_prefix,
 };
 
 use super::policies::policy_of_record;
@@ -37,6 +38,7 @@ impl ProtectedRecords {
         // The admin API and the copies of peers' records are not computed from objects.
         self.everything
             || is_local_traffic_key(key)
+            || WantedLabels::copies().contains(key.as_bytes())
             || (!self.policies.is_empty() && policy().is_some_and(|policy| self.policies.contains(&policy)))
     }
 }
@@ -63,7 +65,11 @@ pub fn publisher_keys(keyspace: &Keyspace) -> PublisherKeys {
     let prefixes = prefixes.iter().map(ToString::to_string);
     PublisherKeys {
         prefixes: prefixes.chain([STATE_PREFIX.to_owned()]).collect(),
-        keys: vec![SharedFacts::key().to_string(), cluster_config_key(&keyspace.cluster)],
+        keys: vec![
+            SharedFacts::key().to_string(),
+            WantedLabels::key().to_string(),
+            cluster_config_key(&keyspace.cluster),
+        ],
     }
 }
 

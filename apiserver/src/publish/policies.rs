@@ -1,7 +1,5 @@
 //! Converts policies to the records that agents evaluate.
 
-use std::collections::BTreeSet;
-
 use landbridge_kvstore_schema::{
     CLUSTER_LABEL, ClusterName, LabelExpression, LabelKey, LabelOperator, NamespacedName, ObjectName, Policy,
     PolicyPeer, PolicyRule, Selector,
@@ -38,64 +36,40 @@ pub(super) fn labels_besides_identities<'a>(
     policy: &'a Policy,
     identity_labels: &'a LabelFilter,
 ) -> impl Iterator<Item = &'a str> {
+    left_out([&policy.subject].into_iter().chain(peer_selectors(policy)), identity_labels)
+}
+
+/// Likewise for the selectors that may select pods outside of the cluster `own`. The policy must be [normalised](normalise).
+pub(crate) fn labels_of_other_clusters<'a>(
+    policy: &'a Policy,
+    identity_labels: &'a LabelFilter,
+    own: &ClusterName,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    let of_own_cluster = is(CLUSTER_LABEL, own.as_str());
+    let selectors =
+        peer_selectors(policy).filter(move |selector| !selector.expressions.contains(&of_own_cluster));
+    left_out(selectors, identity_labels)
+}
+
+fn peer_selectors(policy: &Policy) -> impl Iterator<Item = &Selector> {
     let rules = policy.ingress.iter().chain(&policy.egress).flatten();
-    let selectors = rules.flat_map(|rule| rule.peers.iter().flatten()).filter_map(|peer| match peer {
+    rules.flat_map(|rule| rule.peers.iter().flatten()).filter_map(|peer| match peer {
         PolicyPeer::Pods(selector) => Some(selector),
         PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
-    });
-    let expressions =
-        [&policy.subject].into_iter().chain(selectors).flat_map(|selector| &selector.expressions);
+    })
+}
+
+fn left_out<'a>(
+    selectors: impl Iterator<Item = &'a Selector>,
+    identity_labels: &'a LabelFilter,
+) -> impl Iterator<Item = &'a str> {
+    let expressions = selectors.flat_map(|selector| &selector.expressions);
     let left_out = expressions.filter(|LabelExpression { key, .. }| {
         let is_identity_label = matches!(key.key.as_str(), NAMESPACE_LABEL | CLUSTER_LABEL)
             || identity_labels.is_relevant(&key.key);
         is_kubernetes(key) && !is_identity_label
     });
     left_out.map(|expression| expression.key.key.as_str())
-}
-
-/// Changes what agents cannot evaluate, in such a way that the policy never allows more. Returns the problems.
-///
-/// Agents know all labels of pods in their cluster `own`, but only those in identities of other clusters.
-pub(crate) fn fail_closed(
-    policy: &mut Policy,
-    identity_labels: &LabelFilter,
-    own: &ClusterName,
-) -> Vec<String> {
-    policy.pod_labels = labels_besides_identities(policy, identity_labels).map(str::to_owned).collect();
-    let mut of_peers = BTreeSet::new();
-    for rule in [&mut policy.ingress, &mut policy.egress].into_iter().flatten().flatten() {
-        let PolicyRule { deny, peers, .. } = rule;
-        let mut denied_elsewhere = Vec::new();
-        for peer in peers.iter_mut().flatten() {
-            let PolicyPeer::Pods(selector) = peer else { continue };
-            let is_left_out = |expression: &LabelExpression| policy.pod_labels.contains(&expression.key.key);
-            let left_out = selector.expressions.iter().find(|expression| is_left_out(expression));
-            let Some(label) = left_out.map(|expression| expression.key.key.clone()) else { continue };
-            let of_own_cluster = is(CLUSTER_LABEL, own.as_str());
-            if selector.expressions.contains(&of_own_cluster) {
-                continue;
-            }
-            of_peers.insert(label);
-            if *deny {
-                let mut elsewhere = selector.clone();
-                elsewhere.expressions.retain(|expression| !is_left_out(expression));
-                let not_own = LabelExpression { operator: LabelOperator::NotIn, ..of_own_cluster.clone() };
-                elsewhere.expressions.push(not_own);
-                denied_elsewhere.push(PolicyPeer::Pods(elsewhere));
-            }
-            selector.expressions.push(of_own_cluster);
-        }
-        if let Some(peers) = peers {
-            peers.append(&mut denied_elsewhere);
-        }
-    }
-    let of_peers = of_peers.into_iter().map(|label| {
-        format!(
-            "has a rule for pods of other clusters with the label {label}, which is not part of identities: it \
-             allows none of them, or denies all; use another label"
-        )
-    });
-    of_peers.collect()
 }
 
 /// Returns the record for a policy that cannot be read: it isolates all pods that the policy may select.

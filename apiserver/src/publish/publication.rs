@@ -12,6 +12,7 @@
 mod address_owners;
 mod affected;
 mod stored_records;
+mod wanted_labels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::RandomState;
@@ -29,7 +30,7 @@ use self::address_owners::AddressOwners;
 use self::affected::affected;
 use self::stored_records::StoredRecords;
 use super::keys::{ProtectedRecords, in_order};
-use super::policies::{fail_closed, isolating_record, labels_besides_identities, policy_records};
+use super::policies::{isolating_record, labels_besides_identities, policy_records};
 use super::records::{ClusterFacts, Records, allocation_records, canaries, cluster_records};
 use super::services::ServiceBackends;
 use crate::addresses::service_cidrs;
@@ -53,6 +54,7 @@ enum Subject {
     Allocations,
     /// Before pods: a pod can start as soon as its record is in the store.
     Policy(PolicyName),
+    WantedLabels,
     Identity(NumericIdentity),
     Node(ObjectName),
     Pod(NamespacedName),
@@ -70,6 +72,10 @@ pub struct Publication {
     /// Labels that identities leave out, but policies use, or have used. While a policy changes, pods need both the old and the
     /// new ones.
     policy_labels: BTreeSet<String>,
+    /// Those that policies need of other clusters.
+    wanted_labels: BTreeMap<PolicyName, BTreeSet<String>>,
+    /// Those that other clusters need of this one.
+    labels_for_peers: BTreeSet<String>,
     /// Endpoint slices by service.
     slices: BTreeMap<NamespacedName, BTreeMap<ObjectName, Arc<EndpointSlice>>>,
     stored: StoredRecords,
@@ -96,6 +102,8 @@ impl Publication {
             protected: ProtectedRecords::default(),
             addresses: AddressOwners::default(),
             policy_labels: BTreeSet::new(),
+            wanted_labels: BTreeMap::new(),
+            labels_for_peers: BTreeSet::new(),
             slices: BTreeMap::new(),
             stored: StoredRecords::new(hashes),
             compares_all: true,
@@ -173,6 +181,7 @@ impl Publication {
             self.compares_all = true;
         }
         self.add_policy_labels(&before);
+        self.update_wanted_labels(&before);
         for subject in affected(&before, &self.objects) {
             if let Subject::Pod(name) = &subject {
                 self.update_pod(&before, name);
@@ -284,8 +293,10 @@ impl Publication {
             Subject::Service(name) if objects.services.contains_key(name) => {
                 vec![LocalService::key(name).to_string(), key(&RecordName::Service(name.clone()))]
             }
-            // `set_objects` knows the earlier allocations.
-            Subject::Allocations | Subject::Node(_) | Subject::Service(_) => Vec::new(),
+            // `set_objects` knows the earlier allocations and wanted labels.
+            Subject::Allocations | Subject::WantedLabels | Subject::Node(_) | Subject::Service(_) => {
+                Vec::new()
+            }
             Subject::Pod(name) => {
                 let Some(pod) = objects.pods.get(name).filter(|pod| pod.has_own_network()) else {
                     return Vec::new();
@@ -360,7 +371,7 @@ impl Publication {
         let unreadable = self.objects.unreadable_policies.clone().into_iter();
         let policies = policies.into_iter().map(|(name, _)| name).chain(unreadable).map(Subject::Policy);
         let first = [Subject::Allocations].into_iter().chain(policies).chain(identities);
-        first.chain(nodes).chain(pods).chain(services)
+        first.chain([Subject::WantedLabels]).chain(nodes).chain(pods).chain(services)
     }
 
     /// Returns a record for an unreadable policy, unless the store has an earlier version.
@@ -420,6 +431,7 @@ impl Publication {
                     self.pod_records(pod, &mut records);
                 }
             }
+            Subject::WantedLabels => self.wanted_labels_record(&mut records),
             Subject::Service(name) => self.service_records(name, &mut records),
             Subject::Policy(name) => {
                 let policy = self.objects.policies.get(name).into_iter();
@@ -433,10 +445,8 @@ impl Publication {
                         let problem = "is too large and denies all traffic; split it into several policies";
                         records.problems.push(format!("{name} {problem}"));
                     }
-                    let own = &self.facts.origin.keyspace.cluster;
-                    let problems = fail_closed(&mut rule, &self.facts.identity_labels, own);
-                    let problems = problems.into_iter().map(|problem| format!("{name} {problem}"));
-                    records.problems.extend(problems);
+                    let labels = labels_besides_identities(&rule, &self.facts.identity_labels);
+                    rule.pod_labels = labels.map(str::to_owned).collect();
                     records.landbridge(&Policy::key(&record), &rule);
                 }
             }
@@ -480,7 +490,7 @@ impl Publication {
                 records.problems.push(format!("pod {name} has address {address}, which pod {owner} uses"));
             } else {
                 let origin = self.origin(&self.objects, &pod.name.namespace);
-                records.address(&origin, *address, host_ip, identity, pod);
+                records.address(&origin, *address, host_ip, identity, pod, self.answer_to_peers(pod));
             }
         }
     }

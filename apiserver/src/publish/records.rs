@@ -92,6 +92,7 @@ impl Records {
         host_ip: IpAddr,
         identity: NumericIdentity,
         pod: &Pod,
+        pod_labels: BTreeMap<String, Option<String>>,
     ) {
         let pair = IpIdentityPair {
             ip: IpOrPrefix::address(address),
@@ -103,6 +104,7 @@ impl Records {
             pod_name: pod.name.name.to_string(),
             service_account: pod.service_account.to_string(),
             named_ports: pod.named_ports.to_vec(),
+            pod_labels,
         };
         self.add(origin.keyspace.key(&pair.record_name()), pair.encode());
     }

@@ -8,15 +8,15 @@ use std::num::NonZeroU16;
 use std::time::{Duration, Instant, SystemTime};
 
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
-use landbridge_kvstore_client::{ClientError, Creation, KeyValue, KvClient, LeaseKeeper};
+use landbridge_kvstore_client::{ClientError, Creation, FeedEvent, KeyValue, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
     Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey, NamespacedName,
-    NumericIdentity, ObjectName, RecordName, load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix,
-    rfc3339, service_address_prefix,
+    NumericIdentity, ObjectName, RecordName, WantedLabels, load_balancer_ips_prefix, node_port_prefix,
+    pod_cidr_prefix, rfc3339, service_address_prefix,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::keys::publisher_keys;
@@ -78,6 +78,9 @@ impl<'a> Session<'a> {
     ) -> Result<Infallible, ClientError> {
         let found = self.read_store().await?;
         self.restore_allocations(&found);
+        self.set_labels_for_peers(&found);
+        let mut wanted_labels = self.client.feed(WantedLabels::copies().as_str());
+        let (mut may_want_others, mut next_labels) = (false, tokio::time::Instant::now());
         let heartbeat = self.client.keep_lease(HEARTBEAT_TTL).await?;
         self.write_heartbeat(&heartbeat).await?;
         let published = PublishedNames::of(&self.facts.origin.keyspace, &found);
@@ -108,9 +111,28 @@ impl<'a> Session<'a> {
                         break;
                     }
                     _ = heartbeats.tick() => self.write_heartbeat(&heartbeat).await?,
+                    Some(event) = wanted_labels.next() => {
+                        may_want_others |= !matches!(event, FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. });
+                    }
+                    () = sleep_until(next_labels), if may_want_others => {
+                        may_want_others = false;
+                        let copies = self.client.list(WantedLabels::copies().as_str()).await?;
+                        if self.set_labels_for_peers(&copies.key_values) {
+                            // This writes all address records again, so a peer must not cause it often.
+                            next_labels = tokio::time::Instant::now() + self.timing.resync_interval;
+                            break;
+                        }
+                    }
                 }
             }
         }
+    }
+
+    /// Returns whether peers ask for other labels than before.
+    fn set_labels_for_peers(&mut self, found: &[KeyValue]) -> bool {
+        let prefix = WantedLabels::copies();
+        let copies = found.iter().filter(|found| prefix.contains(found.key.as_bytes()));
+        self.publication.set_labels_for_peers(copies.map(|found| (found.key.as_str(), &*found.value)))
     }
 
     /// Waits while much is missing of what an earlier publisher has written: the directory may be half copied.

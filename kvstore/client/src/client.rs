@@ -336,6 +336,12 @@ impl KvClient {
         feed::start(self.clone(), prefix, feed::SILENCE, max_keys)
     }
 
+    /// Like [`KvClient::feed_with_limit`], for keys that are not urgent: it notices a silent interruption only after minutes,
+    /// and so sends fewer requests.
+    pub fn quiet_feed(&self, prefix: &str, max_keys: usize) -> Feed {
+        feed::start(self.clone(), prefix, 8 * feed::SILENCE, max_keys)
+    }
+
     /// Like [`KvClient::feed`], with [`FeedEvent::Progress`](crate::FeedEvent::Progress) after each
     /// `interval` without other events.
     ///

@@ -11,6 +11,8 @@
 //! landbridge/shared/used-cas/<peer>                text            CA of a peer that this cluster uses
 //! landbridge/shared/drains                         Drains          parts of the cluster that are out of service
 //! landbridge/local/peer-drains/<peer>              Drains          copy of the peer's record
+//! landbridge/shared/wanted-labels                  WantedLabels    labels of other clusters' pods that policies need
+//! landbridge/local/peer-wanted-labels/<peer>       WantedLabels    copy of the peer's record
 //! landbridge/local/client-traffic                  ClientTraffic   drained peers and weights, for clients of this cluster
 //! landbridge/local/state/…                         Cilium's        identities and addresses of namespaces that are not global
 //! landbridge/local/pods/<namespace>/<pod>          LocalPod        node and identity of a pod
@@ -60,7 +62,8 @@ pub use local::{
     ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, count_backends,
 };
 pub use shared::{
-    FlowRelay, SharedFacts, StoreEndpoints, certificate_request_key, signed_certificate_key, used_ca_key,
+    FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,
+    used_ca_key,
 };
 pub use traffic::{ClientTraffic, Drains, Ramp, is_local_traffic_key};
 

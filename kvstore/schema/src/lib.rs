@@ -47,7 +47,7 @@ pub use landbridge::{
     LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort,
     LocalService, MapUsage, NODE_PORTS, NodeReport, PUBLISHER_LOCK, PathCounts, PathReport, Peer, Policy,
     PolicyPeer, PolicyPort, PolicyRule, PortName, Ramp, RateLimits, Selector, ServiceCidrs, ServiceName,
-    SharedFacts, StoreEndpoints, TopologyHints, TrafficPolicy, Validity, agent_certificate_key,
+    SharedFacts, StoreEndpoints, TopologyHints, TrafficPolicy, Validity, WantedLabels, agent_certificate_key,
     certificate_authority_key, certificate_request_key, count_backends, is_local_traffic_key,
     load_balancer_ips_key, load_balancer_ips_prefix, node_port_key, node_port_prefix, peer_key_key,
     peer_keys_prefix, pod_cidr_key, pod_cidr_prefix, requested_peer_key_key, requested_peer_keys_prefix,

@@ -111,8 +111,11 @@ impl Mesh {
                 self.policies.depend_on_addresses() || pod().is_some_and(|pod| self.needs_address_of(pod))
             }
             RecordName::Ip(ip) => {
-                let owner = self.peers.get(cluster).and_then(|peer| peer.records.ips().get(ip));
-                owner.is_some_and(|owner| self.policies.depend_on(owner.identity, owner.named_ports()))
+                let Some(records) = self.peers.get(cluster).map(|peer| &peer.records) else { return false };
+                let Some(owner) = records.ips().get(ip) else { return false };
+                let labels = records.identities().get(&owner.identity);
+                self.policies.depend_on(owner.identity, owner.named_ports())
+                    || labels.is_some_and(|labels| self.policies.need_remote_address(labels, owner))
             }
             // During the first list, it would be checked for all identities in vain.
             RecordName::Identity(identity) if !self.needs_everything() => {
@@ -120,7 +123,7 @@ impl Mesh {
                 let records =
                     if is_own { Some(&self.own) } else { self.peers.get(cluster).map(|peer| &peer.records) };
                 let labels = records.and_then(|records| records.identities().get(identity));
-                labels.is_some_and(|labels| self.policies.need_labels_of(*identity, labels, is_own))
+                labels.is_some_and(|labels| self.policies.need_labels_of(*identity, labels))
             }
             _ => false,
         }

@@ -1,26 +1,43 @@
 //! Replaces peers in rules by their addresses, if identities do not tell them apart.
 //!
 //! - the backends of services
-//! - pods of this cluster that a rule selects by a label that identities leave out ([`Policy::pod_labels`])
+//! - pods that a rule selects by a label that identities leave out ([`Policy::pod_labels`])
+//!
+//! Other clusters publish such labels on request. If one does not, the rule allows none of its pods, or denies all that its other
+//! conditions select.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    IpPrefix, Labels, LocalPod, NamespacedName, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
+    CLUSTER_LABEL, ClusterName, IpPrefix, LabelExpression, LabelKey, LabelOperator, Labels, LocalPod,
+    NamespacedName, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
 };
 
 use super::{PolicyContext, selector};
+use crate::Problem;
 use crate::ipcache::is_single;
+use crate::records::IpOwner;
+
+/// Addresses of another cluster that one selector may select. Each needs entries in the maps, which a peer must not fill.
+const MAX_ADDRESSES: usize = 4096;
 
 /// Whether the policy has such peers.
 pub(super) fn are_needed(policy: &Policy) -> bool {
-    rules(policy).any(|rule| !rule.services.is_empty()) || selects_pods(policy)
+    rules(policy).any(|rule| !rule.services.is_empty()) || selectors(policy).next().is_some()
 }
 
-/// Whether a rule has a label that identities leave out.
-pub(super) fn selects_pods(policy: &Policy) -> bool {
-    selectors(policy).next().is_some()
+/// Whether a rule may select pods of an identity by a label that identities leave out.
+pub(super) fn may_include(policy: &Policy, labels: &Labels) -> bool {
+    selectors(policy).any(|(_, selector)| selector.may_select(labels))
+}
+
+/// Whether rules depend on an address of another cluster. `labels` are those of its identity.
+pub(super) fn depend_on(policy: &Policy, labels: &Labels, owner: &IpOwner) -> bool {
+    // Rules that deny also depend on whether the cluster has any such address.
+    selectors(policy).any(|(rule, selector)| {
+        selector.may_select(labels) && (rule.deny || selector.selects_remote(labels, owner) != Some(false))
+    })
 }
 
 /// Whether a rule is about the backends of a service.
@@ -30,31 +47,141 @@ pub(super) fn refer_to(policy: &Policy, service: &NamespacedName) -> bool {
 
 /// Whether a rule selects the pod by a label that identities leave out. `labels` are those of its identity.
 pub(super) fn include(policy: &Policy, labels: &Labels, pod: &LocalPod) -> bool {
-    selectors(policy).any(|selector| selector::selects_pod(selector, labels, &pod.labels))
+    selectors(policy)
+        .any(|(_, ByAddress { selector, .. })| selector::selects_pod(selector, labels, &pod.labels))
 }
 
-/// Returns the policy with the addresses of its peers.
-pub(super) fn with_addresses(policy: &Policy, context: &PolicyContext<'_>) -> Policy {
-    let mut policy = policy.clone();
+/// Returns the policy with the addresses of its peers, and the first problem with the pods of another cluster.
+pub(super) fn with_addresses(
+    name: &NamespacedName,
+    policy: &Policy,
+    context: &PolicyContext<'_>,
+) -> (Policy, Option<Problem>) {
+    let (mut policy, mut problem) = (policy.clone(), None);
     let pod_labels = &policy.pod_labels;
     for rule in policy.ingress.iter_mut().chain(&mut policy.egress).flatten() {
         let is_in_rule = |service: &NamespacedName| rule.services.iter().any(|name| is_named(service, name));
         let services = context.backends.iter().filter(|(service, _)| is_in_rule(service));
-        let services = services.flat_map(|(_, addresses)| addresses).copied();
+        let mut addresses: BTreeSet<IpAddr> =
+            services.flat_map(|(_, addresses)| addresses).copied().collect();
         let peers = rule.own_peers().map(|peers| {
-            let (by_address, others): (Vec<_>, Vec<_>) =
-                peers.iter().partition(|peer| selector_by_address(peer, pod_labels).is_some());
-            let selectors = by_address.into_iter().filter_map(|peer| selector_by_address(peer, pod_labels));
-            let addresses: BTreeSet<IpAddr> =
-                selectors.flat_map(|selector| context.addresses_of(selector)).chain(services).collect();
-            others.into_iter().cloned().chain(addresses.into_iter().map(peer_at)).collect()
+            let mut others = Vec::new();
+            for peer in peers {
+                let Some(selector) = ByAddress::of(peer, pod_labels) else {
+                    others.push(peer.clone());
+                    continue;
+                };
+                addresses.extend(context.addresses_of(selector.selector));
+                let mut uncertain = Vec::new();
+                for cluster in context.peers.keys() {
+                    let found = context.remote_addresses_of(name, selector, cluster);
+                    addresses.extend(found.addresses);
+                    problem = problem.take().or(found.problem);
+                    uncertain.extend(found.is_uncertain.then(|| cluster.to_string()));
+                }
+                if rule.deny && !uncertain.is_empty() {
+                    others.push(PolicyPeer::Pods(selector.by_identity_in(uncertain)));
+                }
+            }
+            others.into_iter().chain(addresses.into_iter().map(peer_at)).collect()
         });
         *rule = PolicyRule { peers, services: Vec::new(), ..rule.clone() };
     }
-    policy
+    (policy, problem)
+}
+
+/// A selector with labels that identities leave out.
+#[derive(Clone, Copy)]
+struct ByAddress<'a> {
+    selector: &'a Selector,
+    /// [`Policy::pod_labels`]
+    left_out: &'a BTreeSet<String>,
+}
+
+impl<'a> ByAddress<'a> {
+    fn of(peer: &'a PolicyPeer, left_out: &'a BTreeSet<String>) -> Option<Self> {
+        let PolicyPeer::Pods(selector) = peer else { return None };
+        selector
+            .expressions
+            .iter()
+            .any(|one| left_out.contains(&one.key.key))
+            .then_some(Self { selector, left_out })
+    }
+
+    fn conditions_on_identity(self) -> impl Iterator<Item = &'a LabelExpression> {
+        self.selector.expressions.iter().filter(move |one| !self.left_out.contains(&one.key.key))
+    }
+
+    fn may_select(self, identity: &Labels) -> bool {
+        self.conditions_on_identity().all(|condition| condition.holds(identity))
+    }
+
+    /// Selects all pods in these clusters that may match.
+    fn by_identity_in(self, clusters: Vec<String>) -> Selector {
+        let key = LabelKey { source: Some("k8s".to_owned()), key: CLUSTER_LABEL.to_owned() };
+        let in_clusters = LabelExpression { key, operator: LabelOperator::In, values: clusters };
+        Selector { expressions: self.conditions_on_identity().cloned().chain([in_clusters]).collect() }
+    }
+
+    /// Whether it selects a pod of another cluster. `None` if the pod's record does not tell.
+    fn selects_remote(self, identity: &Labels, owner: &IpOwner) -> Option<bool> {
+        let mut others = BTreeMap::new();
+        for key in self.selector.expressions.iter().map(|one| &one.key.key) {
+            // The other cluster may have the label in its identities.
+            if self.left_out.contains(key) && identity.get(key).is_none() {
+                others.extend(owner.pod_labels()?.get(key)?.clone().map(|value| (key.clone(), value)));
+            }
+        }
+        Some(selector::selects_pod(self.selector, identity, &others))
+    }
+}
+
+/// The pods of another cluster that a selector matches.
+#[derive(Default)]
+struct RemotePods {
+    addresses: Vec<IpAddr>,
+    /// Whether it may match more pods.
+    is_uncertain: bool,
+    problem: Option<Problem>,
 }
 
 impl PolicyContext<'_> {
+    fn remote_addresses_of(
+        &self,
+        policy: &NamespacedName,
+        selector: ByAddress<'_>,
+        cluster: &ClusterName,
+    ) -> RemotePods {
+        let records = self.peers[cluster];
+        let identities: BTreeMap<_, _> =
+            records.identities().iter().filter(|(_, labels)| selector.may_select(labels)).collect();
+        if identities.is_empty() {
+            return RemotePods::default();
+        }
+        let (mut addresses, mut has_known, mut has_unknown) = (Vec::new(), false, false);
+        for (ip, owner) in records.ips() {
+            let Some(labels) = identities.get(&owner.identity) else { continue };
+            let (address, is_selected) = (ip.covered().network(), selector.selects_remote(labels, owner));
+            has_known |= is_selected.is_some();
+            match is_selected {
+                Some(false) => {}
+                // Otherwise a peer could name addresses of other clusters.
+                Some(true) if is_single(*ip) => {
+                    addresses.extend(self.topology.may_have(cluster, address).then_some(address));
+                }
+                Some(true) | None => has_unknown = true,
+            }
+        }
+        let (policy, cluster) = (policy.clone(), cluster.clone());
+        let problem = if addresses.len() > MAX_ADDRESSES {
+            addresses.clear();
+            Some(Problem::TooManyPeers { policy, cluster, limit: MAX_ADDRESSES })
+        } else {
+            has_unknown.then_some(Problem::UnpublishedLabels { policy, cluster })
+        };
+        RemotePods { addresses, is_uncertain: problem.is_some() || !has_known, problem }
+    }
+
     /// The addresses of the pods of this cluster that a selector matches.
     fn addresses_of(&self, selector: &Selector) -> BTreeSet<IpAddr> {
         let identities = self.records.identities();
@@ -72,15 +199,10 @@ pub(super) fn rules(policy: &Policy) -> impl Iterator<Item = &PolicyRule> {
     policy.ingress.iter().chain(&policy.egress).flatten()
 }
 
-fn selectors(policy: &Policy) -> impl Iterator<Item = &Selector> {
-    let peers =
-        rules(policy).filter(|_| !policy.pod_labels.is_empty()).flat_map(|rule| &rule.peers).flatten();
-    peers.filter_map(|peer| selector_by_address(peer, &policy.pod_labels))
-}
-
-fn selector_by_address<'a>(peer: &'a PolicyPeer, pod_labels: &BTreeSet<String>) -> Option<&'a Selector> {
-    let PolicyPeer::Pods(selector) = peer else { return None };
-    selector.expressions.iter().any(|one| pod_labels.contains(&one.key.key)).then_some(selector)
+fn selectors(policy: &Policy) -> impl Iterator<Item = (&PolicyRule, ByAddress<'_>)> {
+    let rules = rules(policy).filter(|_| !policy.pod_labels.is_empty());
+    let peers = rules.flat_map(|rule| rule.peers.iter().flatten().map(move |peer| (rule, peer)));
+    peers.filter_map(|(rule, peer)| Some((rule, ByAddress::of(peer, &policy.pod_labels)?)))
 }
 
 fn peer_at(address: IpAddr) -> PolicyPeer {

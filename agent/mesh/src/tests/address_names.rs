@@ -20,6 +20,7 @@ fn pod_record(cluster: &str, address: &str, host: &str, pod: (&str, &str)) -> Re
         pod_name: pod.1.to_owned(),
         service_account: String::new(),
         named_ports: Vec::new(),
+        pod_labels: [].into(),
     };
     (origin(cluster).keyspace.key(&pair.record_name()), pair.encode())
 }

@@ -132,6 +132,7 @@ fn ip_record_of(
         pod_name: pod_name.to_owned(),
         service_account: String::new(),
         named_ports: Vec::new(),
+        pod_labels: [].into(),
     };
     (origin(cluster).keyspace.key(&pair.record_name()), pair.encode())
 }

@@ -54,6 +54,7 @@ fn records(index: usize, (identity_index, http): Pod) -> Vec<Record> {
         pod_name: format!("p{index}"),
         service_account: String::new(),
         named_ports: pod.named_ports.clone(),
+        pod_labels: [].into(),
     };
     let of_address = (origin(cluster).keyspace.key(&pair.record_name()), pair.encode());
     let of_pod = (LocalPod::key(&named(&name)).to_string(), pod.encode());

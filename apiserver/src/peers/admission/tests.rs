@@ -86,6 +86,7 @@ pub(crate) fn pod(ip: &str, host: Option<&str>, identity: u32) -> IpIdentityPair
         pod_name: "cart".to_owned(),
         service_account: String::new(),
         named_ports: vec![],
+        pod_labels: [].into(),
     }
 }
 
@@ -311,4 +312,16 @@ proptest! {
             let _ = admit_record(&name, &value);
         }
     }
+}
+
+#[test]
+fn a_peer_may_ask_for_a_few_short_labels() {
+    let keys = (0..100)
+        .map(|at| format!("b{at}"))
+        .chain(["a".repeat(101), "pod-template-hash".to_owned()])
+        .collect();
+    let admitted = admit_wanted_labels(&WantedLabels { keys }.encode()).unwrap();
+    let WantedLabels { keys } = WantedLabels::decode("", &admitted).unwrap();
+    assert!(keys.len() == WantedLabels::MAX_KEYS && keys.iter().all(|key| !key.starts_with('a')), "{keys:?}");
+    assert!(keys.contains("pod-template-hash"), "{keys:?}");
 }

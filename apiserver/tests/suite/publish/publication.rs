@@ -310,37 +310,31 @@ fn pods_have_the_labels_that_policies_use_besides_identities() {
     assert!(record.ends_with(r#""podLabels":["controller-revision-hash"]}"#), "{record}");
 }
 
-/// Agents know only the labels of identities of other clusters. What depends on others must not open pods.
 #[test]
-fn rules_for_unknown_labels_of_other_clusters_fail_closed() {
-    let peers = |deny: &str, clusters: &str| {
-        let text = format!(
+fn a_cluster_asks_for_labels_of_other_clusters_while_policies_need_them() {
+    let policy = |keys: &[&str], clusters: &str| {
+        let conditions: Vec<_> = keys.iter().map(|key| format!("{{key: {key}, operator: Exists}}")).collect();
+        format!(
             "apiVersion: cilium.io/v2\nkind: CiliumNetworkPolicy\nmetadata: {{name: p, namespace: shop}}\nspec:\n\
-             \x20 endpointSelector: {{}}\n  ingress{deny}:\n  - fromEndpoints:\n    - matchExpressions: [{{key: \
-             controller-uid, operator: DoesNotExist}}{clusters}]\n"
-        );
-        let (records, problems) = publish(&objects(&text), &facts("a", 1));
-        let record: Value = serde_json::from_str(&records["landbridge/local/policies/shop/p"]).unwrap();
-        let peers = record["ingress"][0]["peers"].as_array().unwrap().clone();
-        let is_about_labels = |peer: &Value| peer.to_string().contains("controller-uid");
-        (problems.len(), peers.iter().map(is_about_labels).collect::<Vec<_>>(), peers)
+             \x20 endpointSelector: {{}}\n  ingress:\n  - fromEndpoints:\n    - matchExpressions: [{}{clusters}]\n",
+            conditions.join(", ")
+        )
     };
     let everywhere = ", {key: io.cilium.k8s.policy.cluster, operator: Exists}";
-    assert_eq!(peers("", "").0, 0);
-    let (problems, about_labels, found) = peers("", everywhere);
-    assert_eq!((problems, &about_labels[..]), (1, &[true][..]));
-    let own = r#"{"key":"k8s:io.cilium.k8s.policy.cluster","operator":"In","values":["a"]}"#;
-    assert!(
-        found[0].to_string().contains(own),
-        "a rule that allows has pods of this cluster only: {found:?}"
-    );
-    let (problems, about_labels, found) = peers("Deny", everywhere);
-    assert_eq!(
-        (problems, &about_labels[..]),
-        (1, &[true, false][..]),
-        "a rule that denies has all pods of others"
-    );
-    assert!(found[1].to_string().contains(&own.replace("In", "NotIn")), "{found:?}");
+    let (mut content, mut publication) = (Content::new(), restarted(&Content::new()));
+    let mut wanted = |text: &str| {
+        publication.set_objects(objects(text), Allocations::default());
+        apply(&mut content, all_writes(&mut publication));
+        let record = content.get("landbridge/shared/wanted-labels");
+        let keys = record.map(|record| serde_json::from_slice::<Value>(record).unwrap()["keys"].clone());
+        (keys, publication.problems().count())
+    };
+    assert_eq!(wanted(&policy(&["app"], everywhere)), (None, 0));
+    assert_eq!(wanted(&policy(&["app", "controller-uid"], everywhere)), (Some(json!(["controller-uid"])), 0));
+    let nine: Vec<_> = (0..9).map(|at| format!("controller-uid{at}")).collect();
+    let nine: Vec<_> = nine.iter().map(String::as_str).collect();
+    assert_eq!(wanted(&policy(&nine, everywhere)), (Some(json!(nine[..8])), 1));
+    assert_eq!(wanted(&policy(&["controller-uid"], "")), (None, 0));
 }
 
 #[test]

@@ -6,6 +6,8 @@ metadata:
   namespace: shop
   labels:
     app: client
+    # Identities leave this label out, so both clients share one. Policies can select by it nevertheless.
+    statefulset.kubernetes.io/pod-name: client-a2
 spec:
   # There is no scheduler, so the manifest selects the node.
   nodeName: a2

@@ -1,5 +1,6 @@
 //! The record of an IP address or CIDR: its security identity and its node.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
@@ -11,6 +12,7 @@ use crate::cilium::key::RecordName;
 use crate::cilium::service::{Protocol, port_number};
 use crate::cluster::Origin;
 use crate::excerpt::Excerpt;
+use crate::landbridge::WantedLabels;
 use crate::prefix::{IpOrPrefix, IpPrefix, Prefix, parse_address, print_address};
 use crate::rejection::{RecordError, Rejection};
 
@@ -33,6 +35,11 @@ pub struct IpIdentityPair {
     pub service_account: String,
     /// Named ports of the pod. Encoded in the order of their names.
     pub named_ports: Vec<NamedPort>,
+    /// The labels that peers have asked for with [`WantedLabels`]; `None` if the pod does not have the label. Nothing is known
+    /// about other keys.
+    ///
+    /// Cilium has no such field and ignores it. Entries beyond the limits of [`WantedLabels`] are left out.
+    pub pod_labels: BTreeMap<String, Option<String>>,
 }
 
 /// A container port that network policies can refer to by name.
@@ -71,6 +78,7 @@ impl IpIdentityPair {
             k8s_pod_name: Zero(self.pod_name.clone()),
             k8s_service_account: Zero(self.service_account.clone()),
             named_ports: Zero(named_ports),
+            pod_labels: Zero(limited(self.pod_labels.clone())),
         })
     }
 
@@ -112,6 +120,8 @@ struct Wire {
     k8s_service_account: Zero<String>,
     #[serde(rename = "NamedPorts", skip_serializing_if = "Zero::is_zero")]
     named_ports: Zero<Vec<WireNamedPort>>,
+    #[serde(rename = "LandbridgeLabels", skip_serializing_if = "Zero::is_zero")]
+    pod_labels: Zero<BTreeMap<String, Option<String>>>,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -148,8 +158,15 @@ impl Wire {
             pod_name: self.k8s_pod_name.0,
             service_account: self.k8s_service_account.0,
             named_ports: self.named_ports.0.into_iter().map(named_port).collect::<Result<_, _>>()?,
+            pod_labels: limited(self.pod_labels.0),
         })
     }
+}
+
+fn limited(labels: BTreeMap<String, Option<String>>) -> BTreeMap<String, Option<String>> {
+    let is_short = |text: &String| text.len() <= WantedLabels::MAX_TEXT_BYTES;
+    let short = labels.into_iter().filter(|(key, value)| is_short(key) && value.iter().all(is_short));
+    short.take(WantedLabels::MAX_PUBLISHED_KEYS).collect()
 }
 
 fn covered(ip: &str, mask: Option<&str>) -> Result<IpOrPrefix, Rejection> {

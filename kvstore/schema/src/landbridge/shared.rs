@@ -2,10 +2,12 @@
 //!
 //! A new record that peers read goes here, unless Cilium's schema has one for it.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
-use super::{LandbridgeRecord, key};
-use crate::{Area, ClusterName, IpPrefix, LandbridgeKey};
+use super::{LandbridgeRecord, folder, key};
+use crate::{Area, ClusterName, IpPrefix, KeyPrefix, LandbridgeKey};
 
 /// Facts about a cluster that Cilium's [`ClusterConfig`](crate::ClusterConfig) has no field for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +25,60 @@ impl LandbridgeRecord for SharedFacts {}
 impl SharedFacts {
     pub fn key() -> LandbridgeKey {
         key(Area::Shared, &["facts"])
+    }
+}
+
+/// Labels that identities leave out, but policies of this cluster use to select pods of other clusters.
+///
+/// Peers answer in [`IpIdentityPair::pod_labels`](crate::IpIdentityPair::pod_labels). Without such policies there is no record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WantedLabels {
+    pub keys: BTreeSet<String>,
+}
+
+impl LandbridgeRecord for WantedLabels {}
+
+const PEER_WANTED_LABELS: &str = "peer-wanted-labels";
+/// Labels that tell the pods of one workload apart (Kubernetes, "Well-Known Labels").
+const CONTROLLER_LABELS: [&str; 5] = [
+    "statefulset.kubernetes.io/pod-name",
+    "apps.kubernetes.io/pod-index",
+    "batch.kubernetes.io/job-completion-index",
+    "controller-revision-hash",
+    "pod-template-hash",
+];
+
+impl WantedLabels {
+    /// Keys that one cluster may ask for. Each makes all address records of its peers larger.
+    pub const MAX_KEYS: usize = 8;
+    /// Keys that a cluster publishes for all its peers together.
+    pub const MAX_PUBLISHED_KEYS: usize = 12;
+    /// Longest key, and longest value.
+    pub const MAX_TEXT_BYTES: usize = 100;
+
+    /// Takes up to `max` keys that are short enough. Those of Kubernetes' controllers come first, so that no tenant or peer
+    /// can displace them.
+    pub fn limited(keys: impl IntoIterator<Item = String>, max: usize) -> Self {
+        let keys: BTreeSet<_> = keys.into_iter().filter(|key| key.len() <= Self::MAX_TEXT_BYTES).collect();
+        let (usual, others): (Vec<_>, Vec<_>) =
+            keys.into_iter().partition(|key| CONTROLLER_LABELS.contains(&key.as_str()));
+        Self { keys: usual.into_iter().chain(others).take(max).collect() }
+    }
+
+    /// Key of the record that this cluster publishes.
+    pub fn key() -> LandbridgeKey {
+        key(Area::Shared, &["wanted-labels"])
+    }
+
+    /// Key of the copy of a peer's record.
+    pub fn copy_key(peer: &ClusterName) -> LandbridgeKey {
+        key(Area::Local, &[PEER_WANTED_LABELS, peer.as_str()])
+    }
+
+    /// Prefix of the copies of peers' records.
+    pub fn copies() -> KeyPrefix {
+        folder(Area::Local, PEER_WANTED_LABELS)
     }
 }
 

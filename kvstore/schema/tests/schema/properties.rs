@@ -161,6 +161,7 @@ fn any_pair(cluster: ClusterId) -> impl Strategy<Value = IpIdentityPair> {
                 pod_name,
                 service_account,
                 named_ports: ports.into_iter().map(named).collect(),
+                pod_labels: [].into(),
             }
         })
 }

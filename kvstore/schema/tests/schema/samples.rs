@@ -90,6 +90,7 @@ pub(crate) fn pod_ip() -> IpIdentityPair {
         pod_name: "cart-6c9d-x2".to_owned(),
         service_account: "cart".to_owned(),
         named_ports: vec![],
+        pod_labels: [].into(),
     }
 }
 
@@ -109,6 +110,7 @@ pub(crate) fn ip_prefix() -> IpIdentityPair {
         pod_name: String::new(),
         service_account: String::new(),
         named_ports: vec![named("dns", 53, Protocol::Udp), named("http", 8080, Protocol::Tcp)],
+        pod_labels: [].into(),
     }
 }
 

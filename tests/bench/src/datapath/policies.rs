@@ -174,6 +174,7 @@ fn add_pod(agent: &Agent, number: u8) -> Result<(Ipv4Addr, Duration)> {
         pod_name: name,
         service_account: String::new(),
         named_ports: Vec::new(),
+        pod_labels: [].into(),
     };
     store.write(vec![(own_origin()?.keyspace.key(&pair.record_name()), pair.encode())])?;
     Ok((address, time))

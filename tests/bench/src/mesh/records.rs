@@ -97,6 +97,7 @@ impl Size {
             pod_name: format!("app-{}-7d4b9c6f5d-{index}", index / ENDPOINTS_PER_SERVICE),
             service_account: String::new(),
             named_ports: Vec::new(),
+            pod_labels: [].into(),
         };
         (Keyspace { layout, cluster: name_of(number) }.key(&pair.record_name()), pair.encode())
     }

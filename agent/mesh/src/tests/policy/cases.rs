@@ -1,5 +1,7 @@
 //! Single policies with known results.
 
+use landbridge_kvstore_schema::IpIdentityPair;
+
 use super::*;
 
 fn allow(peers: Vec<PolicyPeer>) -> PolicyRule {
@@ -324,4 +326,56 @@ fn selectors_may_use_labels_that_identities_leave_out() {
     delete(&mut mesh, &p9);
     assert!(mesh.needs_everything());
     assert_eq!(accepted(&mut mesh), [false, false]);
+}
+
+/// A pod of cluster b with the first identity. Without an index, its cluster does not publish the label.
+fn indexed_pod(address: &str, index: &[Option<&str>]) -> Record {
+    let (key, value) = ip_record("b", address, "172.30.2.1", identity("b", 0));
+    let pair = IpIdentityPair::decode(&origin("b"), address.parse().unwrap(), &value).unwrap();
+    let pod_labels = index.iter().map(|index| ("index".to_owned(), index.map(str::to_owned))).collect();
+    (key, IpIdentityPair { pod_labels, ..pair }.encode())
+}
+
+#[test]
+fn rules_select_pods_of_other_clusters_by_published_labels_and_fail_closed_without_them() {
+    const PODS: [&str; 3] = ["10.2.1.7", "10.2.1.8", "10.2.1.9"];
+    for deny in [false, true] {
+        let not_first = selector(vec![expression("k8s:index", LabelOperator::NotIn, &["0"])]);
+        let rule = PolicyRule { deny, ..allow(vec![PolicyPeer::Pods(not_first)]) };
+        let policy = Policy {
+            pod_labels: ["index".to_owned()].into(),
+            ingress_default_allow: deny,
+            ..ingress(vec![rule])
+        };
+        let mut mesh = cart_and_web(&[policy]);
+        let mut after = |records: &[Record]| {
+            mesh.desired();
+            for record in records {
+                put(&mut mesh, record).unwrap();
+            }
+            assert!(mesh.needs_everything());
+            let desired = mesh.desired();
+            let set = desired.endpoints[&address("10.1.1.10")].ingress;
+            let accepted = PODS.map(|from| map_allows_at(&desired, set, (identity("b", 0), ip(from)), 6, 80));
+            (accepted, mesh.problems().iter().map(ToString::to_string).collect::<String>())
+        };
+        // Labels that are too long count as unknown.
+        let (accepted, problems) =
+            after(&[indexed_pod(PODS[0], &[]), indexed_pod(PODS[1], &[Some(&"1".repeat(101))])]);
+        assert!(
+            accepted == [false; 3] && problems.contains("that b does not publish"),
+            "{accepted:?} {problems}"
+        );
+
+        let published = PODS.into_iter().zip([Some("0"), Some("1"), None]);
+        let published: Vec<_> = published.map(|(pod, index)| indexed_pod(pod, &[index])).collect();
+        assert_eq!(after(&published), ([deny, !deny, !deny], String::new()));
+
+        let many = (0..4096).map(|at| indexed_pod(&format!("10.2.{}.{}", 100 + at / 256, at % 256), &[None]));
+        let (accepted, problems) = after(&many.collect::<Vec<_>>());
+        assert!(
+            accepted == [false; 3] && problems.contains("more than 4096 addresses"),
+            "{accepted:?} {problems}"
+        );
+    }
 }

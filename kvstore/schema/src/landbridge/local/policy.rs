@@ -38,8 +38,8 @@ pub struct Policy {
     /// Likewise for egress.
     #[serde(default, skip_serializing_if = "is_default")]
     pub egress_default_allow: bool,
-    /// The keys in selectors that identities leave out. Pods of this cluster have them in [`LocalPod::labels`], and peers with
-    /// such a key are pods of this cluster.
+    /// The keys in selectors that identities leave out. Pods of this cluster have them in [`LocalPod::labels`], and those of
+    /// other clusters in [`IpIdentityPair::pod_labels`](crate::IpIdentityPair::pod_labels).
     ///
     /// [`LocalPod::labels`]: crate::LocalPod::labels
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

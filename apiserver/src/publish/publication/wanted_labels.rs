@@ -1,0 +1,74 @@
+//! Labels that identities leave out, for rules across clusters.
+//!
+//! ```text
+//! policy in cluster a ─► WantedLabels of a ─► copy in b ─► labels in the address records of b ─► agents of a
+//! ```
+//!
+//! So records have such labels only while a policy needs them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landbridge_kvstore_schema::{LandbridgeRecord, WantedLabels};
+
+use super::{Publication, Subject, affected};
+use crate::objects::{Objects, Pod};
+use crate::publish::policies::{labels_besides_identities, labels_of_other_clusters, policy_records};
+use crate::publish::records::Records;
+
+impl Publication {
+    /// Sets the labels that peers ask for, from the copies of their records. Returns whether they have changed.
+    pub fn set_labels_for_peers<'a>(&mut self, copies: impl Iterator<Item = (&'a str, &'a [u8])>) -> bool {
+        let wanted = copies.filter_map(|(key, value)| WantedLabels::decode(key, value).ok());
+        let wanted = wanted.flat_map(|wanted| wanted.keys);
+        let WantedLabels { keys } = WantedLabels::limited(wanted, WantedLabels::MAX_PUBLISHED_KEYS);
+        let is_changed = keys != self.labels_for_peers;
+        self.labels_for_peers = keys;
+        self.compares_all |= is_changed;
+        is_changed
+    }
+
+    /// Returns the value of each label that peers ask for.
+    pub(super) fn answer_to_peers(&self, pod: &Pod) -> BTreeMap<String, Option<String>> {
+        let mut labels = self.labels_with(pod, &self.labels_for_peers);
+        self.labels_for_peers.iter().map(|key| (key.clone(), labels.remove(key))).collect()
+    }
+
+    /// Finds the labels of other clusters that changed policies need.
+    pub(super) fn update_wanted_labels(&mut self, before: &Objects) {
+        let (filter, own) = (&self.facts.identity_labels, &self.facts.origin.keyspace.cluster);
+        let mut is_changed = false;
+        for change in before.policies.diff(&self.objects.policies) {
+            let (old, new) = affected::sides(&change);
+            is_changed |= old.is_some_and(|old| self.wanted_labels.remove(&old.name).is_some());
+            let Some(new) = new else { continue };
+            if new.rules.iter().any(|rule| labels_besides_identities(rule, filter).next().is_some()) {
+                let records = policy_records(new, own);
+                let keys = records.iter().flat_map(|(_, rule)| labels_of_other_clusters(rule, filter, own));
+                self.wanted_labels.insert(new.name.clone(), keys.map(str::to_owned).collect());
+                is_changed = true;
+            }
+        }
+        if is_changed {
+            self.earlier_keys.insert(WantedLabels::key().to_string());
+            self.affected.insert(Subject::WantedLabels);
+        }
+    }
+
+    pub(super) fn wanted_labels_record(&self, records: &mut Records) {
+        let all: BTreeSet<&String> = self.wanted_labels.values().flatten().collect();
+        let wanted = WantedLabels::limited(all.into_iter().cloned(), WantedLabels::MAX_KEYS);
+        for (policy, keys) in &self.wanted_labels {
+            records.problems.extend(keys.difference(&wanted.keys).map(|key| {
+                format!(
+                    "{policy} cannot select pods of other clusters by the label {key}: all policies together may use {} labels \
+                     that identities leave out, with keys of up to {} bytes; use another label",
+                    WantedLabels::MAX_KEYS,
+                    WantedLabels::MAX_TEXT_BYTES
+                )
+            }));
+        }
+        if !wanted.keys.is_empty() {
+            records.landbridge(&WantedLabels::key(), &wanted);
+        }
+    }
+}
