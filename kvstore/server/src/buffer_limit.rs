@@ -10,6 +10,8 @@
 //! - A response counts from when it is built until its last byte went to the kernel or its stream has ended.
 //!   While its connection has used up its share, or all connections together the limit, no further response
 //!   is built from the store.
+//! - Streams, such as watches and lease renewals, wait only for the unread responses of streams. Large reads
+//!   on the same connection would otherwise keep them waiting. So a connection can hold two shares.
 //! - A large request counts while it arrives and until it is answered. Beyond the limit it is refused:
 //!   leaving it unread would block the other requests of its connection.
 //! - When something waits or is refused because all connections together reached the limit, those connections
@@ -60,11 +62,22 @@ pub(crate) struct ConnectionBuffers(Arc<Connection>);
 struct Connection {
     shared: Arc<Shared>,
     response_bytes: AtomicUsize,
+    /// The part of `response_bytes` that was built on demand.
+    on_demand_bytes: AtomicUsize,
     request_bytes: AtomicUsize,
     /// When the client last read or sent something, in milliseconds since the server started.
     last_progress: AtomicU64,
     response_read: Arc<Notify>,
     close: CancellationToken,
+}
+
+/// When a response is built.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Built {
+    /// All at once, after [`ConnectionBuffers::wait_for_room`].
+    AtOnce,
+    /// Part by part, while [`ConnectionBuffers::has_room_on_demand`].
+    OnDemand,
 }
 
 /// The limit for buffered requests is reached.
@@ -89,6 +102,7 @@ impl BufferLimit {
         let connection = Arc::new(Connection {
             shared: Arc::clone(&self.0),
             response_bytes: AtomicUsize::new(0),
+            on_demand_bytes: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
             last_progress: AtomicU64::new(self.0.now()),
             response_read: Arc::default(),
@@ -152,8 +166,17 @@ impl ConnectionBuffers {
     }
 
     /// Whether the client has so much unread that the connection's share is used up.
-    pub(crate) fn is_full(&self) -> bool {
-        self.0.response_bytes.load(Relaxed) >= self.0.shared.limit / CONNECTION_SHARE
+    fn is_full(&self) -> bool {
+        self.0.response_bytes.load(Relaxed) >= self.share()
+    }
+
+    /// Whether the next part of a response may be built on demand.
+    pub(crate) fn has_room_on_demand(&self) -> bool {
+        self.0.on_demand_bytes.load(Relaxed) < self.share()
+    }
+
+    fn share(&self) -> usize {
+        self.0.shared.limit / CONNECTION_SHARE
     }
 
     /// Completes when the client reads a response after this call, or soon after that.
@@ -162,7 +185,7 @@ impl ConnectionBuffers {
     }
 
     /// Counts a response, or a part of one, until the returned bytes are dropped.
-    pub(crate) fn track_response(&self, bytes: Bytes) -> Bytes {
+    pub(crate) fn track_response(&self, bytes: Bytes, built: Built) -> Bytes {
         let len = bytes.len();
         if len < MIN_COUNTED_RESPONSE {
             return bytes;
@@ -172,7 +195,10 @@ impl ConnectionBuffers {
             self.note_progress();
         }
         self.0.shared.response_bytes.fetch_add(len, Relaxed);
-        Bytes::from_owner(TrackedResponse { bytes, buffers: self.clone() })
+        if built == Built::OnDemand {
+            self.0.on_demand_bytes.fetch_add(len, Relaxed);
+        }
+        Bytes::from_owner(TrackedResponse { bytes, built, buffers: self.clone() })
     }
 
     /// Notes that the client has read or sent something.
@@ -184,6 +210,7 @@ impl ConnectionBuffers {
 /// Bytes that the client has not read yet.
 struct TrackedResponse {
     bytes: Bytes,
+    built: Built,
     buffers: ConnectionBuffers,
 }
 
@@ -195,7 +222,10 @@ impl AsRef<[u8]> for TrackedResponse {
 
 impl Drop for TrackedResponse {
     fn drop(&mut self) {
-        let Connection { shared, response_bytes, response_read, .. } = &*self.buffers.0;
+        let Connection { shared, response_bytes, on_demand_bytes, response_read, .. } = &*self.buffers.0;
+        if self.built == Built::OnDemand {
+            on_demand_bytes.fetch_sub(self.bytes.len(), Relaxed);
+        }
         response_bytes.fetch_sub(self.bytes.len(), Relaxed);
         shared.response_bytes.fetch_sub(self.bytes.len(), Relaxed);
         self.buffers.note_progress();
@@ -266,7 +296,7 @@ mod tests {
         let limit = BufferLimit::new(80_000);
         let add_connection = || limit.add_connection(CancellationToken::new());
         let (greedy, other) = (add_connection(), add_connection());
-        let unread = greedy.track_response(response(10_000));
+        let unread = greedy.track_response(response(10_000), Built::AtOnce);
         assert_eq!(unread, response(10_000));
         other.wait_for_room().await;
         let mut room = std::pin::pin!(greedy.wait_for_room());
@@ -280,16 +310,27 @@ mod tests {
         assert!(!greedy.0.close.is_cancelled(), "no other connection waited for it");
     }
 
+    #[tokio::test]
+    async fn streams_wait_only_for_the_responses_of_streams() {
+        let buffers = BufferLimit::new(80_000).add_connection(CancellationToken::new());
+        let _range = buffers.track_response(response(50_000), Built::AtOnce);
+        assert!(buffers.has_room_on_demand());
+        let events = buffers.track_response(response(10_000), Built::OnDemand);
+        assert!(!buffers.has_room_on_demand());
+        drop(events);
+        assert!(buffers.has_room_on_demand());
+    }
+
     #[tokio::test(start_paused = true)]
     async fn stalled_connections_are_closed_when_others_wait() {
         let limit = BufferLimit::new(80_000);
         let connect = || limit.add_connection(CancellationToken::new());
         let (stalled, idle, active, new, waiting) = (connect(), connect(), connect(), connect(), connect());
-        let of_stalled = stalled.track_response(response(40_000));
-        let of_active = active.track_response(response(9_000));
+        let of_stalled = stalled.track_response(response(40_000), Built::AtOnce);
+        let of_active = active.track_response(response(9_000), Built::AtOnce);
         tokio::time::sleep(STALL_TIMEOUT).await;
         active.note_progress();
-        let of_new = new.track_response(response(40_000));
+        let of_new = new.track_response(response(40_000), Built::AtOnce);
         let mut room = std::pin::pin!(waiting.wait_for_room());
         assert!(timeout(STALL_CHECK_INTERVAL * 2, room.as_mut()).await.is_err());
         let is_closed =

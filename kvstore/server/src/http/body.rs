@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::calls::Call;
 use super::gzip::{Compressor, Decompressor};
-use crate::buffer_limit::ConnectionBuffers;
+use crate::buffer_limit::{Built, ConnectionBuffers};
 
 /// A large response is handed on in chunks of this size, each of which shows that the client makes progress.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -144,14 +144,13 @@ impl MessageFraming {
 ///
 /// When the body of a gRPC call ends, the call is counted with the status in its trailers, or as cancelled if
 /// the client did not wait for them. What the client has not read counts as buffered. A response that is
-/// built on demand waits while too much is buffered.
+/// built on demand waits while too much of such responses is buffered.
 #[derive(Debug)]
 pub(crate) struct ResponseBody {
     body: tonic::body::Body,
     call: Option<Call>,
     buffers: ConnectionBuffers,
-    /// Whether building the next part can wait until the client has read more.
-    on_demand: bool,
+    built: Built,
     response_read: Option<Pin<Box<OwnedNotified>>>,
     /// What is left of a part that is handed on in chunks.
     rest: Bytes,
@@ -166,13 +165,14 @@ impl ResponseBody {
         compressor: Option<Compressor>,
     ) -> Self {
         let on_demand = call.as_ref().is_some_and(Call::builds_response_on_demand);
-        Self { body, call, buffers, on_demand, response_read: None, rest: Bytes::new(), compressor }
+        let built = if on_demand { Built::OnDemand } else { Built::AtOnce };
+        Self { body, call, buffers, built, response_read: None, rest: Bytes::new(), compressor }
     }
 
     fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        while self.on_demand && self.buffers.is_full() {
+        while self.built == Built::OnDemand && !self.buffers.has_room_on_demand() {
             match &mut self.response_read {
-                // `is_full` is checked once more before this is waited for, so that no read is missed.
+                // The room is checked once more before this is waited for, so that no read is missed.
                 None => self.response_read = Some(Box::pin(self.buffers.response_read())),
                 Some(response_read) => {
                     ready!(response_read.as_mut().poll(context));
@@ -206,7 +206,7 @@ impl Body for ResponseBody {
         if let Some(compressor) = &mut self.compressor
             && let Some(compressed) = ready!(compressor.poll_next(context))?
         {
-            self.rest = self.buffers.track_response(compressed);
+            self.rest = self.buffers.track_response(compressed, self.built);
             return Poll::Ready(Some(Ok(self.next_chunk())));
         }
         ready!(self.poll_room(context));
@@ -235,7 +235,7 @@ impl Body for ResponseBody {
             Some(Ok(frame)) => Some(Ok(match frame.into_data() {
                 Ok(data) => {
                     // Counted from here on, also while it waits to be compressed.
-                    let data = self.buffers.track_response(data);
+                    let data = self.buffers.track_response(data, self.built);
                     if let Some(compressor) = &mut self.compressor {
                         compressor.push(data);
                         return self.poll_frame(context);
