@@ -62,6 +62,10 @@ impl Submit for Forwarder {
             }
         }
     }
+
+    async fn other_leader(&self, before: Option<u64>) -> Option<u64> {
+        other_leader(&self.raft, before).await
+    }
 }
 
 impl Forwarder {
@@ -150,16 +154,22 @@ impl Forwarder {
     }
 }
 
-/// Waits until the leader is not `before`, for `heartbeat` at most.
-pub(super) async fn wait_for_other_leader(raft: &Raft, before: Option<u64>, heartbeat: Duration) {
+/// Waits until the leader is not `before`, for `longest` at most.
+pub(super) async fn wait_for_other_leader(raft: &Raft, before: Option<u64>, longest: Duration) {
+    let _ = timeout(longest, other_leader(raft, before)).await;
+}
+
+/// Waits until the leader is not `before`, and returns it.
+async fn other_leader(raft: &Raft, before: Option<u64>) -> Option<u64> {
     let mut metrics = raft.server_metrics();
-    let changed = async {
-        while metrics.borrow_watched().current_leader == before {
-            if metrics.changed().await.is_err() {
-                // Raft has ended. The callers try again, so without a pause they would use a whole CPU.
-                std::future::pending::<()>().await;
-            }
+    loop {
+        let leader = metrics.borrow_watched().current_leader;
+        if leader != before {
+            return leader;
         }
-    };
-    let _ = timeout(heartbeat, changed).await;
+        if metrics.changed().await.is_err() {
+            // Raft has ended. The callers try again, so without a pause they would use a whole CPU.
+            std::future::pending::<()>().await;
+        }
+    }
 }

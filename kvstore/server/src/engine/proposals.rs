@@ -8,7 +8,8 @@
 //!
 //! Invariants:
 //! - At most [`MAX_IN_FLIGHT`] batches are submitted at a time. Other requests wait, so that batches grow
-//!   with the load, and the disk is busy while the next batch is assembled.
+//!   with the load, and the disk is busy while the next batch is assembled. Batches from before a change of
+//!   the leader do not count: the former leader may never answer.
 //! - Each waiter gets exactly one answer: from the state machine, or an error if the batch may never be
 //!   applied here.
 //! - The answer comes from this member's state machine, even if another member leads. So the client can read
@@ -53,6 +54,9 @@ pub(super) trait Submit: Send + Sync + 'static {
     ///
     /// The waiters are answered separately, when this member applies the batch.
     fn submit(&self, batch: Arc<Batch>) -> impl Future<Output = Result<(), ProposeError>> + Send;
+
+    /// Waits until the leader is not `before`, and returns it.
+    fn other_leader(&self, before: Option<u64>) -> impl Future<Output = Option<u64>> + Send;
 }
 
 /// Callers that wait for the batches of this member.
@@ -129,16 +133,26 @@ pub(super) async fn run(submit: impl Submit, waiters: Arc<Waiters>, queue: Queue
     let mut in_flight = InFlight::new();
     let (mut requests_in_flight, mut expected) = (0, ExpectedRequests::default());
     let mut sequence = 0;
+    // The sequence numbers of the batches that count for `MAX_IN_FLIGHT`.
+    let mut counted = Vec::with_capacity(MAX_IN_FLIGHT);
+    let mut leader = None;
     loop {
+        let has_room = counted.len() < MAX_IN_FLIGHT;
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            answered = in_flight.next() => {
+            (ended, answered) = in_flight.next() => {
+                counted.retain(|sequence| *sequence != ended);
                 expected.set(requests_in_flight + queue.len());
                 requests_in_flight -= answered;
                 continue;
             }
-            () = linger.wait(&queue, &expected), if in_flight.len() < MAX_IN_FLIGHT => {}
+            other = submit.other_leader(leader), if !has_room => {
+                leader = other;
+                counted.clear();
+                continue;
+            }
+            () = linger.wait(&queue, &expected), if has_room => {}
         }
         sequence += 1;
         let origin = Origin { member: waiters.member, session: waiters.session, sequence };
@@ -146,13 +160,14 @@ pub(super) async fn run(submit: impl Submit, waiters: Arc<Waiters>, queue: Queue
         let (submit, waiters) = (&submit, &waiters);
         let requests = batch.requests.len();
         requests_in_flight += requests;
+        counted.push(sequence);
         in_flight.push(async move {
             if let Err(error) = submit.submit(batch).await {
                 for answer in waiters.take(origin).into_iter().flatten() {
                     drop(answer.send(Err(error.clone())));
                 }
             }
-            requests
+            (origin.sequence, requests)
         });
     }
     // Each batch ends, because openraft stops, too. Dropping the queue ends the requests in it.
@@ -195,7 +210,7 @@ fn next_batch(
 #[cfg(test)]
 mod tests {
     use landbridge_kvstore_store::PutRequest;
-    use tokio::sync::Semaphore;
+    use tokio::sync::{Semaphore, watch};
 
     use super::*;
     use crate::engine::{Command, Outcome};
@@ -206,6 +221,7 @@ mod tests {
         open: Arc<Semaphore>,
         seen: mpsc::UnboundedSender<usize>,
         error: Option<ProposeError>,
+        leader: watch::Sender<Option<u64>>,
     }
 
     impl Submit for Gate {
@@ -220,6 +236,10 @@ mod tests {
             }
             Ok(())
         }
+
+        async fn other_leader(&self, before: Option<u64>) -> Option<u64> {
+            *self.leader.subscribe().wait_for(|leader| *leader != before).await.unwrap()
+        }
     }
 
     struct Bench {
@@ -227,6 +247,7 @@ mod tests {
         waiters: Arc<Waiters>,
         open: Arc<Semaphore>,
         seen: mpsc::UnboundedReceiver<usize>,
+        leader: watch::Sender<Option<u64>>,
         stop: CancellationToken,
         task: tokio::task::JoinHandle<()>,
     }
@@ -235,10 +256,17 @@ mod tests {
         let waiters = Arc::new(Waiters::new(1, 2));
         let (open, stop) = (Arc::new(Semaphore::new(0)), CancellationToken::new());
         let (sender, seen) = mpsc::unbounded_channel();
-        let gate = Gate { waiters: Arc::clone(&waiters), open: Arc::clone(&open), seen: sender, error };
+        let leader = watch::Sender::new(None);
+        let gate = Gate {
+            waiters: Arc::clone(&waiters),
+            open: Arc::clone(&open),
+            seen: sender,
+            error,
+            leader: leader.clone(),
+        };
         let (proposals, queue) = Proposals::new();
         let task = tokio::spawn(run(gate, Arc::clone(&waiters), queue, stop.clone()));
-        Bench { proposals, waiters, open, seen, stop, task }
+        Bench { proposals, waiters, open, seen, leader, stop, task }
     }
 
     fn put(len: usize) -> Request {
@@ -276,6 +304,23 @@ mod tests {
             assert_eq!(answer.await.unwrap().unwrap().unwrap().revision, place);
         }
         assert!(bench.waiters.batches().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_for_a_former_leader_do_not_hold_back_others() {
+        let mut bench = bench(None);
+        let mut is_submitted = async |has_new_leader: bool| {
+            drop(bench.propose(1));
+            if has_new_leader {
+                bench.leader.send_replace(Some(2));
+            }
+            tokio::time::timeout(std::time::Duration::from_secs(1), bench.seen.recv()).await.is_ok()
+        };
+        for (has_new_leader, expected) in
+            [(false, true), (false, true), (false, false), (true, true), (false, true), (false, false)]
+        {
+            assert_eq!(is_submitted(has_new_leader).await, expected);
+        }
     }
 
     #[tokio::test]

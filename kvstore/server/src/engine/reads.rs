@@ -16,7 +16,7 @@ use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::codec::proto::{ReadIndexRequest, leader_response::Answer};
 use super::error::End;
@@ -163,19 +163,24 @@ impl Engine {
         self.update_urls(leader);
         let mut client = peers.client(leader, TrafficClass::Control);
         let request_timeout = self.0.options.election_timeout * 2;
-        let answer =
-            timeout(request_timeout, client.read_index(peers.request(leader, ReadIndexRequest {}))).await;
+        let answer = tokio::select! {
+            biased;
+            answer = client.read_index(peers.request(leader, ReadIndexRequest {})) => answer,
+            // A former leader may never answer.
+            () = wait_for_other_leader(&self.0.raft, Some(leader), request_timeout) => {
+                return Err(ReadError::NoLeader);
+            }
+        };
         match answer {
-            Ok(Ok(response)) => match response.into_inner().answer {
+            Ok(response) => match response.into_inner().answer {
                 Some(Answer::Index(index)) => Ok(index),
                 _ => Err(ReadError::NoLeader),
             },
             // Repeating a read is safe.
-            Ok(Err(status)) => {
+            Err(status) => {
                 peers.call_error(&status);
                 Err(ReadError::NoLeader)
             }
-            Err(_) => Err(ReadError::NoLeader),
         }
     }
 
