@@ -39,6 +39,7 @@ mod corruption;
 pub mod counters;
 #[cfg(test)]
 mod crash_points;
+mod elections;
 mod error;
 mod force_new_cluster;
 mod forward;

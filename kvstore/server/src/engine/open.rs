@@ -34,7 +34,7 @@ use super::storage::{Storage, open_storage};
 use super::types::{Raft, TypeConfig};
 use super::{
     Alarm, AlarmKind, Command, Engine, EngineOptions, Inner, OpenError, compaction, contacts, corruption,
-    full_disk, leases, log_location,
+    elections, full_disk, leases, log_location,
 };
 use crate::platform::Platform;
 use crate::wal::Wal;
@@ -246,6 +246,8 @@ impl Engine {
         let membership = run_membership_tasks(Arc::downgrade(&self.0), options.heartbeat, stop.clone());
         tasks.spawn("membership", membership);
         tasks.spawn("contacts", contacts::run(Arc::downgrade(&self.0), options.heartbeat, stop.clone()));
+        let elections = elections::run(Arc::downgrade(&self.0), options.election_timeout, stop.clone());
+        tasks.spawn("elections", elections);
         tasks.spawn("full disk", full_disk::run(Arc::downgrade(&self.0), options.heartbeat, stop.clone()));
     }
 
@@ -295,8 +297,8 @@ impl Engine {
 /// Returns the shortest and the longest election timeout for openraft, in milliseconds.
 ///
 /// openraft's followers wait for the longest timeout, and then for a random one. So they stand for election 1.25 to
-/// 1.5 `election_timeout`s after the last heartbeat; in etcd, it is 1 to 2. Other members have to vote within the
-/// shortest timeout, which must also be longer than a heartbeat interval.
+/// 1.5 `election_timeout`s after the last heartbeat, unless the module `elections` was first. Other members have to
+/// vote within the shortest timeout, which must also be longer than a heartbeat interval.
 fn raft_timeouts(election_timeout: u64, heartbeat: u64) -> (u64, u64) {
     let shortest = (election_timeout / 2).max(heartbeat + 1);
     (shortest, (election_timeout / 4 * 3).max(shortest + 1))

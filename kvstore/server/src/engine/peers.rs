@@ -176,11 +176,15 @@ impl Peers {
         self.0.leader_contact.store(millis.max(1), Ordering::Relaxed);
     }
 
+    /// The [`Self::uptime`] at the last call of a leader.
+    pub(super) fn last_leader_contact(&self) -> Option<Duration> {
+        let millis = self.0.leader_contact.load(Ordering::Relaxed);
+        (millis > 0).then(|| Duration::from_millis(millis))
+    }
+
     /// Whether the leader has called within an election timeout.
     pub(super) fn has_leader_contact(&self) -> bool {
-        let contact = self.0.leader_contact.load(Ordering::Relaxed);
-        let elapsed = self.uptime().saturating_sub(Duration::from_millis(contact));
-        contact > 0 && elapsed <= self.0.election_timeout
+        self.last_leader_contact().is_some_and(|contact| self.uptime() <= contact + self.0.election_timeout)
     }
 
     pub(super) fn partition(&self) -> Partition {

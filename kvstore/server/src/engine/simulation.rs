@@ -278,3 +278,34 @@ fn a_killed_leader_is_replaced_within_two_election_timeouts() {
         assert!(took <= Duration::from_secs(2), "seed {seed}: {took:?}");
     }
 }
+
+/// The time is simulated. An election may need a second round, so the fastest of several runs counts.
+#[test]
+fn requests_continue_soon_after_the_election_timeout() {
+    let failover = async |seed| {
+        let mut members = members::Members::start(seed).await?;
+        let put = || Command::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        let first = members.engine(0).ok_or("a member is down")?;
+        first.propose(put()).await.map_err(|error| error.to_string())?;
+        let number = (members.resolve(plan::Target::Leader) + 1) % plan::MEMBERS;
+        let follower = members.engine(number).ok_or("a member is down")?;
+        follower.propose(put()).await.map_err(|error| error.to_string())?;
+        members.inject(plan::Fault::CutOff(plan::Target::Leader)).await?;
+        let began = Instant::now();
+        let write = async {
+            let mut puts = tokio::task::JoinSet::new();
+            while !puts.try_join_next().is_some_and(|is_written| is_written.unwrap()) {
+                let follower = follower.clone();
+                puts.spawn(async move { follower.propose(put()).await.is_ok() });
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let (read, ()) = tokio::join!(follower.read_barrier(), write);
+        read.map_err(|error| error.to_string())?;
+        Ok(began.elapsed())
+    };
+    let times: Vec<_> = (1..=10).map(|seed| run::in_simulation(seed, failover(seed)).unwrap()).collect();
+    println!("{times:?}");
+    let fastest = times.iter().min().unwrap().as_millis();
+    assert!((850..1250).contains(&fastest), "{times:?}");
+}
