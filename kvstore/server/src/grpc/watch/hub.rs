@@ -82,7 +82,8 @@ impl Hub {
     /// Dispatches new revisions until the store stops.
     pub(crate) async fn run(self: Arc<Self>, mut revisions: watch::Receiver<i64>) {
         while revisions.changed().await.is_ok() {
-            while self.advance() {
+            // No yield after the last revision: that would wake another thread for each write.
+            while self.advance() && self.position() < *revisions.borrow() {
                 tokio::task::yield_now().await;
             }
         }
