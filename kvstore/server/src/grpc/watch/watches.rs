@@ -198,7 +198,7 @@ impl Watches {
             range,
             start: request.start_revision,
             fragment: request.fragment,
-            sent_since_progress: request.progress_notify.then_some(true),
+            sent_since_progress: request.progress_notify.then_some(false),
             sync_state,
             due: is_unsynced,
             _registration: registration,

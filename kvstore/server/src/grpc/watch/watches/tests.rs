@@ -232,6 +232,17 @@ fn check(actions: Vec<Action>) -> Result<(), TestCaseError> {
     Ok(())
 }
 
+/// As in etcd.
+#[test]
+fn a_new_watch_gets_the_first_progress_notification() {
+    let store = Store::new();
+    let hub = Hub::new(Arc::new(ChangeFeed::new(store.revision())), 1);
+    let mut watches = Watches::new(hub.add_stream());
+    let request = pb::WatchCreateRequest { progress_notify: true, ..pb::WatchCreateRequest::default() };
+    watches.create(&store, request, Ok(Arc::new(Permissions::all())));
+    assert_eq!(watches.notify_progress(&store).len(), 1);
+}
+
 proptest! {
     /// Each watch receives every event once and in order, or ends because of a compaction, and nothing after
     /// its end. No progress notification comes early. At the end nothing is missing.
