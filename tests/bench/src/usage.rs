@@ -63,9 +63,18 @@ impl ChangeMeter {
 
 /// Returns the resident memory of a process.
 pub(crate) fn memory_mib(pid: u32) -> Result<f64> {
+    status_mib(pid, "VmRSS:")
+}
+
+/// Likewise, without files and BPF maps that the process has mapped into its memory.
+pub(crate) fn anonymous_memory_mib(pid: u32) -> Result<f64> {
+    status_mib(pid, "RssAnon:")
+}
+
+fn status_mib(pid: u32, field: &str) -> Result<f64> {
     let path = format!("/proc/{pid}/status");
     let status = fs::read_to_string(&path).with_context(|| path.clone())?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).with_context(|| path.clone())?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field)).with_context(|| path.clone())?;
     let kib: f64 = line.trim().trim_end_matches(" kB").parse().context(path)?;
     Ok(kib / 1024.0)
 }

@@ -113,8 +113,9 @@ impl Agent {
         Ok(f64::from(kib) / 1024.0)
     }
 
+    /// Returns the memory of the process without its BPF maps.
     pub(super) fn memory_mib(&self) -> Result<f64> {
-        usage::memory_mib(self.process.id())
+        usage::anonymous_memory_mib(self.process.id())
     }
 
     /// Returns the CPU time for the change of one endpoint, in milliseconds. A slow agent needs a longer `pause` between
