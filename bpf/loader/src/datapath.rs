@@ -82,7 +82,7 @@ pub struct Datapath {
     /// Present sizes of the maps. Those in `options` are their limits.
     reserved: MapSizes,
     socket_map: SocketMap,
-    /// A growth whose programs are not all attached yet.
+    /// Set from the copy of the entries until all new programs are attached.
     growth: Option<Growth>,
 }
 

@@ -14,7 +14,7 @@ use landbridge_apiserver_api::v1::GetMapPageRequest;
 use crate::admin::{Cluster, in_time};
 use crate::contexts::ClusterContext;
 
-/// Clusters whose pages are compared, if so many respond.
+/// The pages of at most this many clusters are compared.
 const COMPARED: usize = 3;
 /// Clusters that are asked at the same time.
 const CONCURRENT: usize = 8;
