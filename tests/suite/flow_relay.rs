@@ -9,7 +9,7 @@ use landbridge_lab::{Deployment, Host, LabName, Process, wait_until};
 use serde_json::Value;
 
 use crate::flow_clients::{a_full_relay_is_an_error, clients_that_never_read_need_little_memory};
-use crate::hubble::{GAPS, certificate};
+use crate::hubble::{certificate, has_gaps};
 
 /// The output of a program, and whether it succeeded.
 fn text(Output { status, stdout, stderr }: Output) -> (bool, String) {
@@ -45,7 +45,7 @@ impl Hubble {
     /// Returns the lines of a command that has to succeed.
     fn lines(&self, args: &[&str]) -> Vec<String> {
         let (is_success, text) = self.run(args);
-        assert!(is_success && GAPS.iter().all(|gap| !text.contains(gap)), "{args:?}: {text}");
+        assert!(is_success && !has_gaps(&text), "{args:?}: {text}");
         text.lines().map(str::to_owned).collect()
     }
 

@@ -13,8 +13,16 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 use tonic::{Code, Status};
 
 const SERVER: &str = "127.0.0.1:4245";
-/// Text that the command line prints in place of a missing field.
-pub(crate) const GAPS: [&str; 4] = ["N/A", "<>", "UNKNOWN", "Success"];
+
+/// Whether the command line has printed a placeholder for a missing field.
+///
+/// As with Cilium, a dropped packet may be a request or a reply, which is printed as `<>`. Nodes drop the probes of nodes
+/// that they do not know yet.
+pub(crate) fn has_gaps(output: &str) -> bool {
+    let lacks_direction = |line: &str| line.contains("<>") && !line.contains("DROPPED");
+    output.lines().any(lacks_direction)
+        || ["N/A", "UNKNOWN", "Success"].iter().any(|gap| output.contains(gap))
+}
 
 /// Writes a certificate for a user of the store into a folder of the node.
 pub(crate) fn certificate(mesh: &Mesh, node: &Host, user: &str) -> PathBuf {
@@ -90,7 +98,7 @@ fn hubble_relay_reads_the_flows_of_all_nodes() {
         let flows = run(&node, &["observe", "--print-node-name", "--to-pod", "shop/web-b1"]);
         ["b/b1", "b/b2"].iter().all(|name| flows.contains(name)).then_some(flows)
     });
-    assert!(flows.contains("shop/client-b2") && GAPS.iter().all(|gap| !flows.contains(gap)), "{flows}");
+    assert!(flows.contains("shop/client-b2") && !has_gaps(&flows), "{flows}");
     let namespaces = run(&node, &["list", "namespaces"]);
     assert!(namespaces.contains("shop"), "{namespaces}");
     let mut follow = node.command(hubble("hubble").unwrap()).unwrap();
