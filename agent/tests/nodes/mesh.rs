@@ -137,10 +137,14 @@ fn a_nearly_full_connection_map_is_reported_before_it_evicts_entries() {
     let few = wait_until("connections to be counted", connections);
     assert!(few.evicts && few.size == 4096 && !few.is_nearly_full(), "{few:?}");
 
-    // Each connection has an entry per pod, for a minute. A busy machine may lose some of the packets.
+    // Each connection has an entry per pod, for a minute. The hash has a secret key, so that some parts of the map stay
+    // empty by chance: each attempt uses other ports.
     let socket = world.host("a1p1").inside(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).unwrap().unwrap();
+    let mut ports = (1..=u16::MAX).cycle();
     wait_until("the map to be nearly full", || {
-        (1..=2500).for_each(|port| assert_eq!(socket.send_to(b"hello", (neighbour, port)).unwrap(), 5));
+        for port in ports.by_ref().take(500) {
+            assert_eq!(socket.send_to(b"hello", (neighbour, port)).unwrap(), 5);
+        }
         connections().filter(MapUsage::is_nearly_full)
     });
     assert!(agent.process.log().contains("BPF map is nearly full"), "{}", agent.process.log());
