@@ -7,13 +7,14 @@ use std::time::Duration;
 use landbridge_bpf_loader::{InUse, MapError, MapSizes, MapUsage as LruMaps};
 use landbridge_bpf_maps::LruMap;
 use landbridge_kvstore_schema::MapUsage;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 /// Shortest pause between two counts of the entries that the programs write.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
-/// Ratio of the pause to the duration of the last count, which grows with the number of entries.
+/// Ratio of the pause to the CPU time of the last count, which grows with the number of entries.
 const PAUSE_RATIO: u32 = 200;
 
 /// Usage of the LRU maps, which the programs write. When they are full, they evict entries that are in use.
@@ -53,16 +54,18 @@ impl MapPressure {
         &mut self,
         maps: &mut Vec<MapUsage>,
     ) -> Result<BTreeMap<String, u64>, MapError> {
-        let begin = Instant::now();
-        if begin >= self.next_count {
+        if Instant::now() >= self.next_count {
             let lru_maps = Arc::clone(&self.lru_maps);
-            let count = move || Ok((lru_maps.in_use()?, lru_maps.unwritten()?));
+            let count = move || {
+                let begin = thread_cpu_time();
+                Ok((lru_maps.in_use()?, lru_maps.unwritten()?, thread_cpu_time().saturating_sub(begin)))
+            };
             // The task has no result only if the agent is stopping.
             if let Ok(counted) = spawn_blocking(count).await {
-                let (in_use, unwritten) = counted?;
+                let (in_use, unwritten, cpu_time) = counted?;
                 self.set_usage(&in_use, &unwritten);
+                self.next_count = Instant::now() + MIN_PAUSE.max(cpu_time * PAUSE_RATIO);
             }
-            self.next_count = Instant::now() + MIN_PAUSE.max(begin.elapsed() * PAUSE_RATIO);
         }
         maps.extend(self.usage.iter().cloned());
         self.log_changes(maps);
@@ -100,6 +103,11 @@ impl MapPressure {
             }
         }
     }
+}
+
+/// A busy node may keep a thread waiting for a second. By the wall clock, the next count would then be minutes later.
+fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 /// Returns the differences between two counters by map name, without zeros.
