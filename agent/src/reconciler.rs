@@ -1,7 +1,7 @@
 //! The task that keeps the node's maps and routes as the store, the local pods and the probes require.
 //!
 //! ```text
-//! feeds ── store events ──► Mesh (pure) ── desired() ──► DatapathWriter ──► maps, routes
+//! feeds ── store events ──► Mesh (pure) ─── pass() ────► DatapathWriter ──► maps, routes
 //! probes ── Health ───────►  ▲
 //! node API ── requests ───► Endpoints ── activated endpoints
 //! drills ── FaultRequest ─► Faults ── until their deadlines ─► maps
@@ -26,7 +26,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use landbridge_agent_mesh::{LocalNode, Mesh, MeshNode, Problem, Reachability, SlowStarts};
+use landbridge_agent_mesh::{LocalNode, Mesh, MeshNode, Pass, PassScope, Problem, Reachability, SlowStarts};
 use landbridge_bpf_loader::Datapath;
 use landbridge_daemon::chain;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
@@ -57,7 +57,7 @@ use crate::view::{NodeState, Query, SyncStatus};
 const BATCH_LEN: usize = 4096;
 /// Longest pause between two passes while events arrive.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// A pass that computes everything is followed by a pause of this many times its duration, up to [`BATCH_PAUSE`].
+/// A pass that computes more than single entries is followed by a pause of this many times its duration, up to [`BATCH_PAUSE`].
 const BATCH_FACTOR: u32 = 9;
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of problems in a node report.
@@ -414,11 +414,9 @@ impl Reconciler {
         let begin = Instant::now();
         self.progress.check_deadline(begin);
         self.is_dirty = false;
-        // Otherwise only pods and backends have changed.
-        let is_complete = self.mesh.needs_everything();
-        if self.progress.is_running() {
-            block_in_place(|| self.write_maps());
-            if is_complete {
+        let scope = if self.progress.is_running() {
+            let scope = block_in_place(|| self.write_maps());
+            if scope != PassScope::Entries {
                 send_if_changed(&self.outputs.probe_targets, self.probe_targets());
                 send_if_changed(&self.outputs.health_checks, self.mesh.health_checks());
                 send_if_changed(&self.outputs.announced, self.mesh.announced_here());
@@ -426,28 +424,29 @@ impl Reconciler {
             if !self.faults.is_empty() {
                 self.refresh_faults().await;
             }
+            scope
         } else {
             self.datapath.delete_unknown_endpoints(self.endpoints.interfaces());
-        }
-        if is_complete {
+            PassScope::Parts
+        };
+        if scope != PassScope::Entries {
             let routes = self.desired_routes();
             self.datapath.write_routes(&routes).await;
         }
         self.endpoints.answer_pending(&self.mesh, &self.datapath);
-        if is_complete && self.progress.is_running() {
+        if scope == PassScope::Everything {
             heap::trim();
         }
         let duration = begin.elapsed();
         self.outputs.pass_duration.observe(duration.as_secs_f64());
         // An immediate retry would fail again.
-        let pause =
-            if self.datapath.has_failed_writes() { MAX_PAUSE } else { pause_after(duration, is_complete) };
+        let pause = if self.datapath.has_failed_writes() { MAX_PAUSE } else { pause_after(duration, scope) };
         self.next_pass = Instant::now() + pause;
     }
 
-    fn write_maps(&mut self) {
+    fn write_maps(&mut self) -> PassScope {
         self.mesh.set_time(unix_millis());
-        let writes = self.mesh.writes(self.datapath.maps());
+        let Pass { writes, scope } = self.mesh.pass(self.datapath.maps());
         // A check lists the sockets of all pods, which is expensive.
         self.are_sockets_stale |= writes.iter().any(|write| self.datapath.maps().can_make_stale(write));
         if !self.datapath.write_maps(&writes) {
@@ -468,6 +467,7 @@ impl Reconciler {
         if without_backends().ne(self.without_backends.iter()) {
             self.without_backends = Arc::new(without_backends().cloned().collect());
         }
+        scope
     }
 
     fn log_problems(&mut self) {
@@ -541,9 +541,10 @@ impl Reconciler {
     }
 }
 
-/// Returns how long store events wait after a pass. A series of new services needs few passes in this way.
-fn pause_after(pass: Duration, is_complete: bool) -> Duration {
-    let for_batch = if is_complete { (pass * BATCH_FACTOR).min(BATCH_PAUSE) } else { Duration::ZERO };
+/// Returns how long store events wait after a pass. A series of new policies needs few passes in this way.
+fn pause_after(pass: Duration, scope: PassScope) -> Duration {
+    let for_batch =
+        if scope == PassScope::Entries { Duration::ZERO } else { (pass * BATCH_FACTOR).min(BATCH_PAUSE) };
     pass.clamp(for_batch, MAX_PAUSE)
 }
 
@@ -573,9 +574,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_passes_that_compute_everything_get_a_longer_pause() {
-        let pause = |millis, is_complete| pause_after(Duration::from_millis(millis), is_complete).as_millis();
-        assert_eq!([2, 20, 200, 2000].map(|millis| pause(millis, true)), [18, 50, 200, 500]);
-        assert_eq!([2, 20, 200, 2000].map(|millis| pause(millis, false)), [2, 20, 200, 500]);
+    fn short_passes_that_compute_whole_maps_get_a_longer_pause() {
+        let pause = |millis, scope| pause_after(Duration::from_millis(millis), scope).as_millis();
+        assert_eq!([2, 20, 200, 2000].map(|millis| pause(millis, PassScope::Parts)), [18, 50, 200, 500]);
+        assert_eq!([2, 20, 200, 2000].map(|millis| pause(millis, PassScope::Entries)), [2, 20, 200, 500]);
     }
 }

@@ -106,6 +106,11 @@ impl<T> Ranges<T> {
         before.into_iter().chain(within).map(|(_, (_, owner))| owner)
     }
 
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        let address = bits(address);
+        self.by_first.range(..=address).next_back().is_some_and(|(_, (last, _))| *last >= address)
+    }
+
     /// Adds a range unless it overlaps with an existing one.
     pub(crate) fn insert_if_free(&mut self, range: Range, owner: T) {
         if self.overlapping(range).next().is_none() {

@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use landbridge_bpf_maps::{Address, CidrKey, IpcacheEntry, NodeNumber, identity};
+use landbridge_bpf_maps::{Address, CidrKey, Endpoint, IpcacheEntry, NodeNumber, identity};
 use landbridge_kvstore_schema::{ClusterName, IpOrPrefix, IpPrefix, NumericIdentity};
 
 use crate::address_ranges::{Range, cidr_key, covers};
@@ -32,18 +32,15 @@ pub(crate) struct Ipcache<'a> {
     numbers: &'a NodeNumbers,
     pub(crate) addresses: BTreeMap<Address, IpcacheEntry>,
     pub(crate) cidrs: BTreeMap<CidrKey, IpcacheEntry>,
+    /// Whether a record is about several addresses. Landbridge publishes no such records, Cilium may.
+    pub(crate) has_cidr_records: bool,
     pub(crate) problems: Vec<Problem>,
 }
 
 impl<'a> Ipcache<'a> {
     pub(crate) fn new(local: &'a LocalNode, topology: &'a Topology, numbers: &'a NodeNumbers) -> Self {
         let (addresses, cidrs, problems) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-        Self { local, topology, numbers, addresses, cidrs, problems }
-    }
-
-    /// Adds a pod of this node.
-    pub(crate) fn add_endpoint(&mut self, address: Address, identity: u32) {
-        self.addresses.insert(address, IpcacheEntry { identity, node: NodeNumber::NONE });
+        Self { local, topology, numbers, addresses, cidrs, has_cidr_records: false, problems }
     }
 
     /// Adds addresses and pod CIDRs of all nodes.
@@ -84,6 +81,7 @@ impl<'a> Ipcache<'a> {
     pub(crate) fn add_records(&mut self, cluster: &ClusterName, records: &Records) {
         let mut taken = Vec::new();
         for (ip, owner) in records.ips() {
+            self.has_cidr_records |= !is_single(*ip);
             let Ok(Some(entry)) = self.entry(cluster, *ip, owner).inspect_err(|()| taken.push(ip)) else {
                 continue;
             };
@@ -132,6 +130,11 @@ impl<'a> Ipcache<'a> {
         };
         Ok(node.map(|node| IpcacheEntry { identity: owner.identity.0, node }))
     }
+}
+
+/// The entry of a pod of this node.
+pub(crate) const fn local_entry(endpoint: &Endpoint) -> IpcacheEntry {
+    IpcacheEntry { identity: endpoint.identity, node: NodeNumber::NONE }
 }
 
 /// Marks the service CIDRs, in which only services have addresses. They override the smaller CIDRs of policies.

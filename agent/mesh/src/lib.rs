@@ -1,7 +1,7 @@
 //! Computes the contents of a node's BPF maps from the records of all clusters.
 //!
 //! ```text
-//! records from the store ─► Mesh ─ desired() ─► MapContents ─ writes(actual) ─► MapWrite, MapWrite, …
+//! records from the store ─► Mesh ─ pass(MapContents) ─► MapWrite, MapWrite, …
 //! pods of this node ──────►  ▲
 //!                            │ Reachability
 //! replies to probes ─────► Prober ─ due(now) ─► Probe, Probe, …
@@ -54,8 +54,8 @@ pub use map_contents::{MapContents, MapWrite, ServiceSpec};
 pub use map_limits::{FullMap, MapLimits};
 pub use mesh::{
     AddressName, Arrival, ClusterPart, Departure, Destination, FirstPacket, LiveMaps, LocalEndpoint,
-    LocalNode, Mesh, MissingPeer, MissingRule, Obstacle, Part, Question, Sender, ServiceAddressError, Step,
-    StepKind, UnknownPart, Way,
+    LocalNode, Mesh, MissingPeer, MissingRule, Obstacle, Part, Pass, PassScope, Question, Sender,
+    ServiceAddressError, Step, StepKind, UnknownPart, Way,
 };
 pub use policy::{NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch, PolicyName};
 pub use problem::{ApplyError, Problem};

@@ -4,6 +4,7 @@ mod address_names;
 mod apply;
 mod changes;
 mod faults;
+mod pass;
 mod service_address;
 mod trace;
 
@@ -11,17 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 
-use landbridge_bpf_maps::{Address, Endpoint, NODES_LEN, NodeNumber, PolicyEntry, PolicyKey};
+use landbridge_bpf_maps::NodeNumber;
 use landbridge_kvstore_schema::{
     ClusterConfig, ClusterId, ClusterName, FailoverReport, IpPrefix, Keyspace, Kind, LocalPod, LocalService,
     NamespacedName, Node, NumericIdentity, ObjectName, cluster_of_config_key,
 };
 
-use crate::host_ports;
-use crate::ipcache::{self, Ipcache};
-use crate::node_numbers::{self, NodeNumbers};
+use crate::node_numbers::NodeNumbers;
 use crate::node_ports;
-use crate::policy::{self, Policies};
+use crate::policy::Policies;
 use crate::records::Records;
 use crate::reserved_ports::ReservedPorts;
 use crate::service::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
@@ -34,6 +33,8 @@ pub use address_names::AddressName;
 use apply::PrivateKeys;
 use changes::Changes;
 pub use faults::{ClusterPart, Part, UnknownPart};
+use pass::LastPass;
+pub use pass::{Pass, PassScope};
 pub use service_address::ServiceAddressError;
 pub use trace::{
     Arrival, Departure, Destination, FirstPacket, LiveMaps, MissingPeer, MissingRule, Obstacle, Question,
@@ -67,9 +68,9 @@ pub struct LocalEndpoint {
     /// Endpoint ID, unique on this node.
     pub id: u16,
     pub pod: NamespacedName,
-    /// Audit mode, see [`Endpoint::AUDIT`].
+    /// Audit mode, see [`Endpoint::AUDIT`](landbridge_bpf_maps::Endpoint::AUDIT).
     pub is_audited: bool,
-    /// See [`Endpoint::RATE_LIMITED`].
+    /// See [`Endpoint::RATE_LIMITED`](landbridge_bpf_maps::Endpoint::RATE_LIMITED).
     pub is_rate_limited: bool,
 }
 
@@ -111,15 +112,14 @@ pub struct Mesh {
     numbers: NodeNumbers,
     /// Cache: the topology of this cluster alone, to check records of other clusters.
     own_topology: Option<Topology>,
-    /// The topology at the last call of [`Mesh::desired`].
+    /// The topology at the last pass.
     last_topology: Option<Topology>,
-    /// Problems that the last call of [`Mesh::desired`] has found.
-    problems: Vec<Problem>,
-    /// What has changed since the last pass.
-    changes: Changes,
+    last_pass: LastPass,
+    /// What has changed since the last pass. `None` if everything has to be computed.
+    changes: Option<Changes>,
     /// The services at the last pass.
     services_in_maps: ServicesInMaps,
-    /// Whether `problems` may have changed since the last call of [`Mesh::desired`].
+    /// Whether there may be other problems than those of the last pass.
     has_old_problems: bool,
 }
 
@@ -161,8 +161,8 @@ impl Mesh {
             numbers: NodeNumbers::new(&actual.nodes),
             own_topology: None,
             last_topology: None,
-            problems: Vec::new(),
-            changes: Changes::Everything,
+            last_pass: LastPass::default(),
+            changes: None,
             services_in_maps: ServicesInMaps::default(),
             has_old_problems: false,
         }
@@ -225,8 +225,13 @@ impl Mesh {
 
     /// Sets the pods of this node by address.
     pub fn set_endpoints(&mut self, endpoints: BTreeMap<IpAddr, LocalEndpoint>) {
-        self.recompute();
-        self.endpoints = endpoints.into_iter().map(|(ip, endpoint)| (ip.to_canonical(), endpoint)).collect();
+        let endpoints = endpoints.into_iter().map(|(ip, endpoint)| (ip.to_canonical(), endpoint)).collect();
+        let before = std::mem::replace(&mut self.endpoints, endpoints);
+        if let Some(changes) = &mut self.changes {
+            changes.policies = true;
+            let gone = before.iter().filter(|(ip, endpoint)| self.endpoints.get(ip) != Some(endpoint));
+            changes.addresses.extend(gone.map(|(ip, _)| ip));
+        }
         let pods: BTreeSet<_> = self.endpoints.values().map(|endpoint| &endpoint.pod).collect();
         self.last_pods.retain(|pod, _| pods.contains(pod));
         for pod in pods {
@@ -237,7 +242,7 @@ impl Mesh {
     }
 
     pub fn set_reachability(&mut self, reachability: &Reachability) {
-        self.recompute();
+        self.note_all_services();
         self.reachability.clone_from(reachability);
     }
 
@@ -253,8 +258,8 @@ impl Mesh {
         if self.traffic.set_time(now) {
             self.note_traffic();
         }
-        if let Changes::Some { services, .. } = &mut self.changes {
-            services.extend(self.slow_start.due(now, was_set_back).cloned());
+        if let Some(changes) = &mut self.changes {
+            changes.services.extend(self.slow_start.due(now, was_set_back).cloned());
         }
     }
 
@@ -273,73 +278,7 @@ impl Mesh {
         &self.services_in_maps.without_backends
     }
 
-    /// Computes the desired contents of the maps. They are empty until the store was complete for the first
-    /// time.
-    ///
-    /// The method changes the mesh, because it assigns numbers to new nodes, rule sets and CIDRs.
-    pub fn desired(&mut self) -> MapContents {
-        self.problems.clear();
-        if !self.was_complete {
-            return MapContents::default();
-        }
-        (self.changes, self.has_old_problems) = (Changes::NONE, false);
-        let topology = self.topology();
-        let others: Vec<_> =
-            topology.nodes().iter().filter(|node| !self.local.is_this_node(&node.name)).collect();
-        let without_number = self.numbers.assign(&others, !self.complete);
-        let limit = NODES_LEN - 1;
-        self.problems.extend(
-            without_number.into_iter().map(|node| Problem::NoNodeNumber { node: node.name.clone(), limit }),
-        );
-        let numbered = others.iter().filter_map(|node| Some((self.numbers.get(&node.name)?, *node)));
-        let numbered: Vec<_> = numbered.collect();
-        let nodes = numbered.iter().map(|(number, node)| (*number, node_numbers::entry(node))).collect();
-
-        let (endpoints, policy) = self.endpoints_and_policy(&topology);
-        let mut ipcache = Ipcache::new(&self.local, &topology, &self.numbers);
-        for (address, endpoint) in &endpoints {
-            ipcache.add_endpoint(*address, endpoint.identity);
-        }
-        ipcache.add_nodes();
-        ipcache.add_this_node(&self.node_addresses);
-        for (cluster, records) in self.clusters() {
-            ipcache.add_records(cluster, records);
-        }
-        let Ipcache { addresses, mut cidrs, problems, .. } = ipcache;
-        self.policies.cidr_identities.add_to(&mut cidrs);
-        let ip_blocks = self.policies.cidr_identities.blocks(numbered.into_iter());
-        ipcache::add_service_cidrs(&mut cidrs, &self.service_cidrs);
-
-        let mut slow_start = std::mem::take(&mut self.slow_start);
-        let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
-        let services = self.service_parts(&topology, &remote);
-        let reserved = services.reserved;
-        let (mut services, sources, service_problems, in_maps) =
-            services.frontends(&self.services, self.limits, &mut slow_start);
-        let other_nodes = others.iter().copied();
-        let marks = node_ports::node_marks(&self.local.cluster, other_nodes, self.localhosts, &services);
-        services.extend(marks);
-        let own = topology.nodes().iter().filter(|node| self.local.is_this_node(&node.name));
-        let own = own.flat_map(MeshNode::underlay_addresses).chain(self.node_addresses.iter().copied());
-        // Other programs may have cluster IPs on an interface of the node, such as the IPVS mode of kube-proxy.
-        let own = own.filter(|ip| !self.service_cidrs.iter().any(|cidr| cidr.contains(*ip)));
-        let node = host_ports::ThisNode {
-            addresses: own.collect(),
-            reserved,
-            cluster: self.local.id.get(),
-            limit: self.limits.services,
-        };
-        let host_port_problems = host_ports::add_to(&mut services, &self.endpoints, &self.last_pods, node);
-        self.slow_start = slow_start;
-
-        let problems = problems.into_iter().chain(service_problems).chain(host_port_problems);
-        self.problems.extend(topology.problems().iter().cloned().chain(problems));
-        (self.last_topology, self.services_in_maps) = (Some(topology), in_maps);
-        MapContents { ipcache: addresses, cidrs, ip_blocks, nodes, endpoints, policy, sources, services }
-    }
-
-    /// Returns all current problems: rejected records, and all that the last [`desired`](Self::desired) had
-    /// to ignore.
+    /// Returns all current problems: rejected records, and all that the last pass had to ignore.
     pub fn problems(&self) -> Vec<Problem> {
         let mut rejected: BTreeMap<(ClusterName, &'static str), (usize, String)> = BTreeMap::new();
         let mut count = |cluster: &ClusterName, reason, key: &str| {
@@ -373,7 +312,7 @@ impl Mesh {
             .chain(conflicts)
             .chain(ids)
             .chain(self.policies.problems())
-            .chain(self.problems.iter().cloned())
+            .chain(self.problems_of_maps().cloned())
             .collect()
     }
 
@@ -423,8 +362,7 @@ impl Mesh {
         self.services.iter().map(|(name, service)| services.summary(name, service)).collect()
     }
 
-    /// Health checks for external load balancers by `healthCheckNodePort`, as of the last
-    /// [`desired`](Self::desired).
+    /// Health checks for external load balancers by `healthCheckNodePort`, as of the last pass.
     pub fn health_checks(&self) -> BTreeMap<NonZeroU16, HealthCheck> {
         let (Some(topology), remote) = (&self.last_topology, BTreeMap::new()) else {
             return BTreeMap::new();
@@ -437,7 +375,7 @@ impl Mesh {
         checks.collect()
     }
 
-    /// Load balancer addresses that this node should announce, as of the last [`desired`](Self::desired). `None` before.
+    /// Load balancer addresses that this node should announce, as of the last pass. `None` before.
     pub fn announced_here(&self) -> Option<BTreeSet<IpAddr>> {
         let (topology, remote) = (self.last_topology.as_ref()?, BTreeMap::new());
         Some(self.service_parts(topology, &remote).announced_here(&self.services))
@@ -478,76 +416,5 @@ impl Mesh {
 
     fn service_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.services.values().flat_map(|service| service.addresses.iter().copied())
-    }
-
-    /// Returns the addresses of a service's backends, in all clusters if it is global.
-    fn backends(&self, name: &NamespacedName, service: &LocalService) -> BTreeSet<IpAddr> {
-        let remote = self.peers.values().filter(|_| service.global);
-        let remote = remote.filter_map(|peer| peer.records.services().get(name));
-        let remote = remote.flat_map(|service| service.backends().map(|(address, _)| *address));
-        service.all_backends().map(|(address, _)| *address).chain(remote).collect()
-    }
-
-    /// Computes the `ENDPOINTS` and `POLICY` maps.
-    fn endpoints_and_policy(
-        &mut self,
-        topology: &Topology,
-    ) -> (BTreeMap<Address, Endpoint>, BTreeMap<PolicyKey, PolicyEntry>) {
-        // A set, because a pod with two addresses is only one problem.
-        let mut problems = BTreeSet::new();
-        for endpoint in self.endpoints.values() {
-            let Some(identity) = self.last_pods.get(&endpoint.pod).map(|pod| NumericIdentity(pod.identity))
-            else {
-                problems.insert(Problem::UnknownPod { pod: endpoint.pod.clone() });
-                continue;
-            };
-            if !self.own.identities().contains_key(&identity) {
-                let pod = endpoint.pod.clone();
-                problems.insert(Problem::UnknownLabels { pod, identity: identity.0 });
-            }
-        }
-        self.problems.extend(problems);
-        let in_rules = self.services.iter().filter(|(name, _)| self.policies.refer_to(name));
-        let backends = in_rules.map(|(name, service)| (name, self.backends(name, service))).collect();
-        let peers = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records));
-        let clusters = || std::iter::once((&self.local.cluster, &self.own)).chain(peers.clone());
-        let context = policy::PolicyContext {
-            local: self.local.id,
-            clusters: clusters().filter_map(|(cluster, records)| Some((cluster, records.id()?))).collect(),
-            identities: clusters()
-                .flat_map(|(_, records)| {
-                    records.identities().iter().map(|(identity, labels)| (*identity, labels))
-                })
-                .collect(),
-            pods: &self.pods,
-            records: &self.own,
-            peers: peers.collect(),
-            topology,
-            backends,
-            pod_families: [IpAddr::is_ipv4, IpAddr::is_ipv6].map(|is| self.endpoints.keys().any(is)),
-            is_complete: self.complete,
-            limits: self.limits,
-        };
-        let (by_subject, policy) = self.policies.rule_sets_of(&self.last_pods, &context);
-        let endpoints = self.endpoints.iter().filter_map(|(ip, endpoint)| {
-            let subject = self.policies.subject(&endpoint.pod)?;
-            let sets = by_subject.get(subject)?;
-            let entry = Endpoint {
-                interface: endpoint.interface,
-                identity: subject.identity.0,
-                ingress: sets.ingress,
-                egress: sets.egress,
-                mac: endpoint.mac,
-                host_mac: endpoint.host_mac,
-                id: endpoint.id,
-                port_prefixes: sets.port_prefixes,
-                ingress_unused_forms: sets.ingress_unused_forms,
-                egress_unused_forms: sets.egress_unused_forms,
-                flags: if endpoint.is_audited { Endpoint::AUDIT } else { 0 }
-                    | if endpoint.is_rate_limited { Endpoint::RATE_LIMITED } else { 0 },
-            };
-            Some((Address::from(*ip), entry))
-        });
-        (endpoints.collect(), policy)
     }
 }

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterService, Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Labels,
+    ClusterId, ClusterService, Identity, IpIdentityPair, IpOrPrefix, IpPrefix, Keyspace, Kind, Labels,
     LandbridgeRecord, NamedPort, NamespacedName, Node, NumericIdentity, ObjectName, Origin, RecordError,
     RecordName,
 };
@@ -88,6 +88,12 @@ impl Records {
 
     pub(crate) const fn ips(&self) -> &BTreeMap<IpOrPrefix, IpOwner> {
         &self.ips
+    }
+
+    /// The addresses in `cidr` that have a record.
+    pub(crate) fn addresses_within(&self, cidr: IpPrefix) -> impl Iterator<Item = IpAddr> {
+        let following = self.ips.range(IpOrPrefix::address(cidr.network())..);
+        following.map(|(ip, _)| ip.covered().network()).take_while(move |address| cidr.contains(*address))
     }
 
     pub(crate) const fn services(&self) -> &BTreeMap<NamespacedName, RemoteService> {

@@ -54,7 +54,7 @@ impl ReservedPorts<'_> {
         (protocol, port) == (UDP, TUNNEL_PORT) && !is_pod()
     }
 
-    fn is_node(self, address: IpAddr) -> bool {
+    pub(crate) fn is_node(self, address: IpAddr) -> bool {
         let is_known = || self.topology.node_with(address).is_some_and(|node| node.has(address));
         address.is_loopback() || self.own.contains(&address) || is_known()
     }

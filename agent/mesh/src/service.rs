@@ -12,13 +12,14 @@
 //! Records of other clusters do not say whether a backend is draining (Cilium, `ClusterService`), so that all
 //! of them count as ready.
 
+mod changes;
 mod other_ports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
-use landbridge_bpf_maps::{Address, Algorithm, ServiceKey, ServiceSettings, SourceKey};
+use landbridge_bpf_maps::{Algorithm, ServiceKey, ServiceSettings, SourceKey};
 use landbridge_bpf_verdict::maglev;
 use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
@@ -30,7 +31,7 @@ use landbridge_kvstore_schema::{
 use crate::address_ranges::cidr_key;
 use crate::backend_selection::{Candidate, Candidates, Location, Member};
 use crate::failover::{Health, level};
-use crate::frontends::{self, Frontend};
+use crate::frontends;
 use crate::ipcache::node_of;
 use crate::nearest_backends::Place;
 use crate::records::Records;
@@ -38,7 +39,9 @@ use crate::reserved_ports::ReservedPorts;
 use crate::slow_start::SlowStart;
 use crate::topology::{NodeRef, Topology};
 use crate::traffic::Traffic;
-use crate::{FullMap, LocalNode, MapContents, MapLimits, MapWrite, Problem, Reachability, ServiceSpec};
+use crate::{FullMap, LocalNode, MapLimits, Problem, Reachability, ServiceSpec};
+
+pub(crate) use changes::{ChangedFrontends, ServicesInMaps};
 
 /// Overview of a service of this cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,22 +85,6 @@ pub(crate) struct Services<'a> {
     pub(crate) reserved: ReservedPorts<'a>,
 }
 
-/// The services that [`Services::frontends`] has returned.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ServicesInMaps {
-    ids: BTreeMap<NamespacedName, u32>,
-    /// See [`frontends::holders`].
-    holders: BTreeMap<Address, NamespacedName>,
-    /// What is left in the maps.
-    room: MapLimits,
-    /// Services whose preferred clusters do not get all connections.
-    pub(crate) failovers: BTreeMap<NamespacedName, FailoverReport>,
-    /// Global services that refuse connections, because no cluster has a backend.
-    pub(crate) without_backends: BTreeSet<NamespacedName>,
-    /// Whether a service had no room. It may have some after a change of another one.
-    is_full: bool,
-}
-
 /// Label with the zone of a node (Kubernetes, "Well-Known Labels").
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
@@ -132,13 +119,7 @@ impl<'a> Services<'a> {
         // Nothing updates the others, so that their next step would stay due.
         slow_start.retain(|name| names.contains(name));
         for (name, service) in served {
-            let settings = ServiceSettings {
-                service: ids[name],
-                algorithm: algorithm(service.balance.algorithm),
-                affinity_seconds: service.balance.session_affinity_seconds,
-                is_restricted: false,
-                is_for_this_node: false,
-            };
+            let settings = settings_of(service, ids[name]);
             let candidates = self.current_candidates(name, service, slow_start, |cluster, address| {
                 claims
                     .entry(cluster.clone())
@@ -200,54 +181,9 @@ impl<'a> Services<'a> {
         problems.dedup();
         let is_full = problems.iter().any(Problem::is_full_service_map);
         let ids = ids.into_iter().map(|(name, id)| (name.clone(), id)).collect();
-        let holders = frontends::holders(services).into_iter();
-        let holders = holders.map(|(address, name)| (address, name.clone())).collect();
-        (
-            found,
-            sources,
-            problems,
-            ServicesInMaps { ids, holders, room, failovers, without_backends, is_full },
-        )
-    }
-
-    /// Returns the writes for a service with changed backends. `None` means: compute all services.
-    pub(crate) fn changed_frontends(
-        &self,
-        name: &NamespacedName,
-        service: &LocalService,
-        actual: &MapContents,
-        in_maps: &mut ServicesInMaps,
-        slow_start: &mut SlowStart,
-        has_claims: &mut bool,
-    ) -> Option<Vec<MapWrite>> {
-        let id = *in_maps.ids.get(name).filter(|_| !in_maps.is_full)?;
-        let candidates = self.current_candidates(name, service, slow_start, |_, _| *has_claims = true);
-        *has_claims |= self.other_ports(name, service).next().is_some();
-        let mut changed: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
-        let holders = &in_maps.holders;
-        let is_free = |frontend: &Frontend<'_>| {
-            let holder = holders.get(&frontend.key.address);
-            !self.reserved.has(&frontend.key) && holder.is_none_or(|holder| holder == name)
-        };
-        for frontend in frontends::frontends_of(service).filter(is_free) {
-            let existing = actual.services.get(&frontend.key)?;
-            // Another service may have the same address and port.
-            if existing.settings.service == id && !changed.contains_key(&frontend.key) {
-                let backends = candidates.select(service, &frontend);
-                give_back_room(existing, &mut in_maps.room);
-                let spec = ServiceSpec { settings: existing.settings, backends };
-                if take_room(&spec, &mut in_maps.room).is_some() {
-                    return None;
-                }
-                changed.insert(frontend.key, spec);
-            }
-        }
-        in_maps.failovers.remove(name);
-        in_maps.failovers.extend(failover(name, service, &candidates, &changed));
-        in_maps.without_backends.remove(name);
-        in_maps.without_backends.extend(has_no_backends(service, &changed).then(|| name.clone()));
-        changed.retain(|key, spec| actual.services.get(key) != Some(spec));
-        Some(changed.into_iter().map(|(key, spec)| MapWrite::SetService(key, spec)).collect())
+        let mut in_maps = ServicesInMaps::new(services, ids, (!is_full).then_some(room));
+        (in_maps.failovers, in_maps.without_backends) = (failovers, without_backends);
+        (found, sources, problems, in_maps)
     }
 
     /// Returns the services whose frontends and client ranges fit into the maps, and takes the room for them. Passes
@@ -518,12 +454,6 @@ fn drop_weights(spec: &mut ServiceSpec) -> bool {
     is_only_for_weights
 }
 
-fn give_back_room(spec: &ServiceSpec, room: &mut MapLimits) {
-    let (positions, groups) = room_of(spec);
-    room.backends = room.backends.saturating_add(positions);
-    room.tables = room.tables.saturating_add(groups);
-}
-
 /// The entries of a frontend in `backends` and `tables`.
 fn room_of(spec: &ServiceSpec) -> (usize, usize) {
     let keeps_positions = spec.settings.affinity_seconds > 0;
@@ -558,6 +488,17 @@ pub(crate) const fn protocol_numbers(protocol: Protocol) -> &'static [u8] {
     }
 }
 
+/// The settings of the frontends at the cluster IPs of a service.
+const fn settings_of(service: &LocalService, id: u32) -> ServiceSettings {
+    ServiceSettings {
+        service: id,
+        algorithm: algorithm(service.balance.algorithm),
+        affinity_seconds: service.balance.session_affinity_seconds,
+        is_restricted: false,
+        is_for_this_node: false,
+    }
+}
+
 const fn algorithm(declared: BalanceAlgorithm) -> Algorithm {
     match declared {
         BalanceAlgorithm::Random => Algorithm::Random,
@@ -571,9 +512,17 @@ const fn algorithm(declared: BalanceAlgorithm) -> Algorithm {
 /// The ID is a hash of the name, so that it is the same on every node, except for services with the same
 /// hash.
 fn service_id(name: &NamespacedName, used: &mut BTreeSet<u32>) -> u32 {
-    let mut id = crate::policy::hash(name.to_string().as_bytes()).max(1);
+    let mut id = first_id(name);
     while !used.insert(id) {
-        id = id.wrapping_add(1).max(1);
+        id = next_id(id);
     }
     id
+}
+
+fn first_id(name: &NamespacedName) -> u32 {
+    crate::policy::hash(name.to_string().as_bytes()).max(1)
+}
+
+fn next_id(id: u32) -> u32 {
+    id.wrapping_add(1).max(1)
 }

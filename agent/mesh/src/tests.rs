@@ -2,6 +2,7 @@
 
 mod address_names;
 mod announced_addresses;
+mod changes;
 mod failover;
 mod faults;
 mod fixture;

@@ -28,7 +28,7 @@ pub enum AddressName {
 }
 
 impl Mesh {
-    /// Returns the names of `addresses`, as of the last [`desired`](Self::desired). Omits unknown addresses.
+    /// Returns the names of `addresses`, as of the last pass. Omits unknown addresses.
     pub fn address_names(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, AddressName> {
         let mut names = BTreeMap::new();
         let mut others = BTreeSet::new();
@@ -66,7 +66,7 @@ impl Mesh {
         here.chain(services).chain(pods.map(|(address, _)| address.covered().network())).collect()
     }
 
-    /// Explains the verdict on a packet, as of the last [`desired`](Self::desired).
+    /// Explains the verdict on a packet, as of the last pass.
     ///
     /// `None` if no policy selects the pod in this direction, or if the pod is not on this node.
     pub fn explain_policy(&self, question: &PolicyLookup) -> Option<PolicyExplanation> {

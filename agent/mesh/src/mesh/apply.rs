@@ -98,7 +98,7 @@ impl Mesh {
         let applied = self.own.apply(name.clone(), value);
         self.note_change(&cluster, &name, before);
         if was_in_rules || self.is_in_rules(&cluster, &name) {
-            self.recompute();
+            self.note_policies();
         }
         Ok(applied?)
     }
@@ -119,7 +119,7 @@ impl Mesh {
         let applied = self.peer(&cluster).records.apply(name.clone(), value);
         self.note_change(&cluster, &name, before);
         if was_in_rules || self.is_in_rules(&cluster, &name) {
-            self.recompute();
+            self.note_policies();
         }
         applied?;
         self.forget_if_empty(&cluster);
@@ -195,7 +195,7 @@ impl Mesh {
             "pods" => self.apply_pod(name, key, value),
             "services" => self.apply_service(&name, key, value),
             _ => {
-                self.recompute();
+                self.note_policies();
                 Ok(self.policies.apply(name, key, value)?)
             }
         }
@@ -247,7 +247,7 @@ impl Mesh {
                 || self.needs_address_of(pod)
         };
         if is_here || changed.any(is_in_rules) {
-            self.recompute();
+            self.note_policies();
         }
         applied?;
         let Some(pod) = self.pods.get(&name) else { return Ok(()) };

@@ -11,7 +11,7 @@ use landbridge_kvstore_schema::{
 use proptest::prelude::*;
 
 use super::fixture::*;
-use crate::{MapContents, MapLimits, Mesh, Problem};
+use crate::{MapContents, MapLimits, Mesh, PassScope, Problem};
 
 const HTTP: Port = ("http", Protocol::Tcp, 80);
 const VIP: &str = "10.96.0.10";
@@ -169,7 +169,7 @@ fn a_report_says_why_connections_go_elsewhere() {
 /// Applies the writes of a pass to `actual`.
 fn pass(mesh: &mut Mesh, actual: &mut MapContents, now: i64) -> Vec<u16> {
     mesh.set_time(now);
-    for write in mesh.writes(actual) {
+    for write in mesh.pass(actual).writes {
         actual.apply(&write);
     }
     backends(actual).iter().map(|backend| backend.weight).collect()
@@ -187,7 +187,7 @@ fn backends_of_a_node_that_returns_start_slowly() {
     assert_eq!(pass(&mut mesh, &mut actual, 100 * SECOND), [10, 1]);
     assert_eq!(mesh.next_traffic_change(), Some(101 * SECOND));
     mesh.set_time(110 * SECOND);
-    assert!(!mesh.needs_everything(), "only this service is computed again");
+    assert_eq!(mesh.clone().pass(&actual).scope, PassScope::Entries, "only this service is computed again");
     assert_eq!(pass(&mut mesh, &mut actual, 110 * SECOND), [20, 11]);
     assert_eq!(pass(&mut mesh, &mut actual, 120 * SECOND), [1, 1]);
     assert_eq!(mesh.next_traffic_change(), None);

@@ -11,7 +11,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::fixture::*;
-use crate::{HealthCheck, MapContents, MapLimits, Mesh, Problem};
+use crate::{HealthCheck, MapContents, MapLimits, Mesh, Pass, PassScope, Problem};
 
 const HTTP: Port = ("http", Protocol::Tcp, 8080);
 const VIP: &str = "10.96.0.10";
@@ -227,8 +227,7 @@ fn an_external_ip_cannot_take_an_address_of_the_pool() {
         assert_eq!(mesh.problems(), [taken]);
         // A new backend of the other service costs only one pass over its own frontends.
         put(&mut mesh, &thief("10.1.1.7")).unwrap();
-        assert!(!mesh.needs_everything());
-        assert_eq!(mesh.writes(&desired), []);
+        assert_eq!(mesh.pass(&desired), Pass { writes: Vec::new(), scope: PassScope::Entries });
         assert!(!mesh.has_old_problems());
     }
 }

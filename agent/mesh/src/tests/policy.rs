@@ -381,7 +381,7 @@ proptest! {
             let (key, value) = identity_record(cluster, index, &pairs(labels.unwrap_or_default()));
             mesh.apply(&key, labels.and(Some(&value[..]))).unwrap();
             let expected = mesh.clone().desired();
-            for write in mesh.writes(&actual) {
+            for write in mesh.pass(&actual).writes {
                 actual.apply(&write);
             }
             prop_assert_eq!(&actual, &expected, "{}", key);

@@ -14,7 +14,7 @@ use super::fixture::*;
 use crate::{MapContents, Mesh, Problem};
 
 /// Values of each key, the final one first. Some are in conflict with others, some are invalid.
-static KEYS: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
+pub(super) static KEYS: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
     let rule = |peer| PolicyRule { peers: Some(vec![peer]), ..PolicyRule::default() };
     let rules = vec![rule(PolicyPeer::Pods(Selector::default())), rule(PolicyPeer::Entity(Entity::Cluster))];
     let open = Policy { ingress: Some(rules), ..Policy::default() };
@@ -174,30 +174,5 @@ proptest! {
         prop_assert_eq!(observed(&mut mesh), observed(&mut expected));
         // A second call returns the same.
         prop_assert_eq!(observed(&mut mesh), observed(&mut expected));
-    }
-
-    /// Writes for single changes lead to the same maps as a new computation.
-    #[test]
-    fn changes_lead_to_the_same_maps(
-        order in any_order(),
-        changes in proptest::collection::vec((any::<Index>(), any::<Index>(), any::<bool>()), 1..60),
-        unreachable_node in 0..NODES.len(),
-    ) {
-        let mut mesh = empty();
-        in_order(&mut mesh, &order);
-        let (cluster, node, ..) = NODES[unreachable_node];
-        mesh.set_reachability(&unreachable(&[(cluster, node)]));
-        let (mut actual, mut now) = (MapContents::default(), 0);
-        for (key, value, is_put) in changes {
-            let (key, value) = value.get(key.get(&KEYS).as_slice());
-            let _ = mesh.apply(key, is_put.then_some(value));
-            now += 10_000;
-            mesh.set_time(now);
-            let expected = mesh.clone().desired();
-            for write in mesh.writes(&actual) {
-                actual.apply(&write);
-            }
-            prop_assert_eq!(&actual, &expected, "{}", key);
-        }
     }
 }

@@ -169,7 +169,7 @@ fn a_drained_node_fails_the_health_checks_of_external_load_balancers() {
     ]);
     let mut ready = |now| {
         mesh.set_time(now);
-        mesh.writes(&MapContents::default());
+        mesh.pass(&MapContents::default());
         mesh.health_checks()[&port].ready
     };
     assert_eq!([ready(4 * MINUTE), ready(5 * MINUTE)], [1, 0]);

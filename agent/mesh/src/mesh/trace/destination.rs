@@ -169,7 +169,7 @@ impl Mesh {
             // The port is declared, but the maps have no such service.
             let is_about =
                 |problem: &&crate::Problem| problem.to_string().contains(&format!("service {name} "));
-            let reason = self.problems.iter().find(is_about).map(ToString::to_string);
+            let reason = self.problems_of_maps().find(is_about).map(ToString::to_string);
             let reason =
                 reason.unwrap_or_else(|| format!("the node has not yet service {name} in its BPF maps"));
             return fail(Some(Reason::NO_SERVICE_BACKEND), reason, format!("clusterctl status {own}"));

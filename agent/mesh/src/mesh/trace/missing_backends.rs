@@ -18,7 +18,7 @@ impl Mesh {
         let Some((name, service)) = found else {
             return ("has no backend".to_owned(), "look at the pods of the service".to_owned());
         };
-        let other_ports = self.problems.iter().find(|problem| {
+        let other_ports = self.problems_of_maps().find(|problem| {
             matches!(problem, Problem::OtherPorts { service, cluster: other, .. }
                 if service == name && cluster.is_none_or(|cluster| cluster == other))
         });

@@ -31,10 +31,10 @@ fn an_identity_that_no_rule_selects_causes_no_computation() {
     mesh.desired();
     for cluster in ["a", "b"] {
         put(&mut mesh, &identity_record(cluster, 7, &[("app", "other")])).unwrap();
-        assert!(!mesh.needs_everything(), "{cluster}");
+        assert!(!mesh.needs_policies(), "{cluster}");
     }
     put(&mut mesh, &identity_record("b", 8, &[("app", "cart")])).unwrap();
-    assert!(mesh.needs_everything());
+    assert!(mesh.needs_policies());
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn check_services_in_rules(name: ServiceName) {
     assert_eq!(accepted(&mut mesh), [true, true, false, false]);
     // A change of backends alone does not compute everything for other services.
     put(&mut mesh, &service(&["192.0.2.1"])).unwrap();
-    assert!(mesh.needs_everything());
+    assert!(mesh.needs_policies());
     assert_eq!(accepted(&mut mesh), [false, false, true, false]);
 }
 
@@ -322,9 +322,9 @@ fn selectors_may_use_labels_that_identities_leave_out() {
     assert_eq!(accepted(&mut mesh), [false, true]);
     // Only changes of selected pods compute all rules again.
     delete(&mut mesh, &p8);
-    assert!(!mesh.needs_everything());
+    assert!(!mesh.needs_policies());
     delete(&mut mesh, &p9);
-    assert!(mesh.needs_everything());
+    assert!(mesh.needs_policies());
     assert_eq!(accepted(&mut mesh), [false, false]);
 }
 
@@ -353,7 +353,7 @@ fn rules_select_pods_of_other_clusters_by_published_labels_and_fail_closed_witho
             for record in records {
                 put(&mut mesh, record).unwrap();
             }
-            assert!(mesh.needs_everything());
+            assert!(mesh.needs_policies());
             let desired = mesh.desired();
             let set = desired.endpoints[&address("10.1.1.10")].ingress;
             let accepted = PODS.map(|from| map_allows_at(&desired, set, (identity("b", 0), ip(from)), 6, 80));

@@ -1,0 +1,245 @@
+//! A pass computes the parts of the maps that [changes](super::changes) affect.
+//!
+//! ```text
+//! nodes ─┬─► endpoints, policies and CIDRs ─► addresses ─┬─► desired part ─┐
+//!        └─► services ───────────────────────────────────┘                 ├─► writes
+//!                                          the same part of the maps ──────┘
+//! ```
+//!
+//! The results are the same as those of [`Mesh::desired`]. Only the problems may be older, and the rule for a named port may
+//! stay after the last pod of its identity is gone.
+
+mod moved_addresses;
+mod parts;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_bpf_maps::{Address, CidrKey, Endpoint, IpcacheEntry};
+use landbridge_kvstore_schema::{HostPort, IpOrPrefix, IpPrefix, LocalService, NamespacedName};
+
+use super::{Changes, Mesh};
+use crate::ipcache::{self, Ipcache};
+use crate::service::ChangedFrontends;
+use crate::topology::Topology;
+use crate::{MapContents, MapWrite, Problem};
+
+/// Result of [`Mesh::pass`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pass {
+    /// The writes that lead to the desired contents, in the right order.
+    pub writes: Vec<MapWrite>,
+    pub scope: PassScope,
+}
+
+/// How much a pass has computed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PassScope {
+    /// Single addresses and services. Nodes, endpoints, health checks and announced addresses are the same as before.
+    Entries,
+    /// Nodes, policies or services, but not the addresses of all pods.
+    Parts,
+    Everything,
+}
+
+/// Results of earlier passes that later ones do not compute again.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LastPass {
+    /// The entries of nodes in the ipcache.
+    node_addresses: BTreeMap<Address, IpcacheEntry>,
+    /// The `CIDRS` map without the CIDRs of policies and services.
+    cidrs: BTreeMap<CidrKey, IpcacheEntry>,
+    /// See [`Ipcache::has_cidr_records`].
+    has_cidr_records: bool,
+    /// See [`Mesh::host_ports`].
+    host_ports: Vec<(IpAddr, NamespacedName, HostPort)>,
+    node_problems: Vec<Problem>,
+    endpoint_problems: Vec<Problem>,
+    address_problems: Vec<Problem>,
+    service_problems: Vec<Problem>,
+}
+
+/// The same part of the desired contents and of the maps.
+#[derive(Default)]
+struct Difference {
+    desired: MapContents,
+    actual: MapContents,
+}
+
+impl Mesh {
+    /// Computes the desired contents of the maps. They are empty until the store was complete for the first
+    /// time.
+    ///
+    /// The method changes the mesh, because it assigns numbers to new nodes, rule sets and CIDRs.
+    pub fn desired(&mut self) -> MapContents {
+        if !self.was_complete {
+            return MapContents::default();
+        }
+        (self.changes, self.has_old_problems) = (Some(Changes::default()), false);
+        let topology = self.topology();
+        let nodes = self.number_nodes(&topology);
+        let (endpoints, policy) = self.endpoints_and_policy(&topology);
+        let ipcache = self.all_addresses(&topology, &endpoints);
+        let (cidrs, ip_blocks) = self.cidrs_and_blocks(&topology);
+        let (services, sources) = self.all_services(&topology);
+        self.last_topology = Some(topology);
+        MapContents { ipcache, cidrs, ip_blocks, nodes, endpoints, policy, sources, services }
+    }
+
+    /// Computes the writes that turn `actual` into the desired contents.
+    ///
+    /// `actual` has to be the result of the writes from the last call. If one of them has failed, call
+    /// [`Mesh::recompute`] before.
+    pub fn pass(&mut self, actual: &MapContents) -> Pass {
+        self.partial_pass(actual).unwrap_or_else(|| {
+            let writes = self.desired().writes_within(actual, self.complete, &self.limits);
+            Pass { writes, scope: PassScope::Everything }
+        })
+    }
+
+    /// What the passes had to ignore.
+    pub(super) fn problems_of_maps(&self) -> impl Iterator<Item = &Problem> {
+        let LastPass { node_problems, endpoint_problems, address_problems, service_problems, .. } =
+            &self.last_pass;
+        let of_topology = self.last_topology.iter().flat_map(Topology::problems);
+        let problems = node_problems.iter().chain(endpoint_problems).chain(of_topology);
+        problems.chain(address_problems).chain(service_problems)
+    }
+
+    /// Returns `None` if everything has to be computed.
+    fn partial_pass(&mut self, actual: &MapContents) -> Option<Pass> {
+        let mut changes = std::mem::take(self.changes.as_mut().filter(|_| self.complete)?);
+        let mut difference = Difference::default();
+        let topology = self.follow_topology(&mut changes, actual, &mut difference)?;
+        if changes.policies {
+            self.compute_policies(&topology, &mut changes, actual, &mut difference);
+        }
+        self.compute_addresses(&topology, &changes, actual, &mut difference);
+        changes.all_services = changes.all_services
+            || self.compute_changed_services(&topology, &changes, actual, &mut difference).is_none();
+        if changes.all_services {
+            (difference.desired.services, difference.desired.sources) = self.all_services(&topology);
+            difference.actual.services.clone_from(&actual.services);
+            difference.actual.sources.clone_from(&actual.sources);
+        }
+        self.last_topology = Some(topology);
+
+        // Only a computation of everything finds out whether these problems are solved.
+        let may_be_solved = |problem: &Problem| {
+            matches!(
+                problem,
+                Problem::AddressClaims { .. } | Problem::OtherPorts { .. } | Problem::NoNodeNumber { .. }
+            )
+        };
+        self.has_old_problems = self.has_old_problems || self.problems_of_maps().any(may_be_solved);
+        let mut services = changes.services.iter().filter_map(|name| self.services.get(name));
+        let has_parts = changes.nodes
+            || changes.policies
+            || changes.all_services
+            || services.any(depends_on_local_backends);
+        Some(Pass {
+            writes: difference.desired.writes_within(&difference.actual, true, &self.limits),
+            scope: if has_parts { PassScope::Parts } else { PassScope::Entries },
+        })
+    }
+
+    /// Also adds the addresses and host ports of changed endpoints to `changes`.
+    fn compute_policies(
+        &mut self,
+        topology: &Topology,
+        changes: &mut Changes,
+        actual: &MapContents,
+        Difference { desired, actual: part }: &mut Difference,
+    ) {
+        (desired.endpoints, desired.policy) = self.endpoints_and_policy(topology);
+        (desired.cidrs, desired.ip_blocks) = self.cidrs_and_blocks(topology);
+        (part.endpoints, part.policy) = (actual.endpoints.clone(), actual.policy.clone());
+        (part.cidrs, part.ip_blocks) = (actual.cidrs.clone(), actual.ip_blocks.clone());
+        let endpoints = desired.endpoints.iter();
+        let changed = endpoints
+            .filter(|(address, pod)| actual.ipcache.get(address) != Some(&ipcache::local_entry(pod)));
+        changes.addresses.extend(changed.map(|(address, _)| IpAddr::from(*address)));
+        changes.all_services |= self.host_ports() != self.last_pass.host_ports;
+    }
+
+    fn compute_addresses(
+        &mut self,
+        topology: &Topology,
+        changes: &Changes,
+        actual: &MapContents,
+        difference: &mut Difference,
+    ) {
+        let endpoints: &BTreeMap<Address, Endpoint> =
+            if changes.policies { &difference.desired.endpoints } else { &actual.endpoints };
+        for ip in &changes.addresses {
+            let address = Address::from(*ip);
+            let (of_records, has_claims) = self.entry_of_records(topology, *ip);
+            self.has_old_problems |= has_claims || (of_records.is_some() && endpoints.contains_key(&address));
+            let of_node = self.last_pass.node_addresses.get(&address).copied();
+            let entry = endpoints.get(&address).map(ipcache::local_entry).or(of_node).or(of_records);
+            difference.desired.ipcache.extend(entry.map(|entry| (address, entry)));
+            difference.actual.ipcache.extend(actual.ipcache.get(&address).map(|entry| (address, *entry)));
+        }
+    }
+
+    /// Returns the entry of the ipcache that the records of an address lead to, and whether a cluster claims
+    /// the address although it belongs to another.
+    fn entry_of_records(&self, topology: &Topology, ip: IpAddr) -> (Option<IpcacheEntry>, bool) {
+        let ipcache = Ipcache::new(&self.local, topology, &self.numbers);
+        let keys = [IpOrPrefix::address(ip), IpOrPrefix::prefix(IpPrefix::host(ip))];
+        let (mut found, mut has_claims) = (None, false);
+        for (cluster, records) in self.clusters() {
+            for key in keys {
+                let Some(owner) = records.ips().get(&key) else { continue };
+                match ipcache.entry(cluster, key, owner) {
+                    Ok(Some(entry)) if found.is_none() => found = Some(entry),
+                    Ok(entry) => has_claims |= entry.is_some(),
+                    Err(()) => has_claims = true,
+                }
+            }
+        }
+        (found, has_claims)
+    }
+
+    /// Returns `None` if all services have to be computed.
+    fn compute_changed_services(
+        &mut self,
+        topology: &Topology,
+        changes: &Changes,
+        actual: &MapContents,
+        difference: &mut Difference,
+    ) -> Option<()> {
+        if !changes.services.is_empty() {
+            let mut in_maps = std::mem::take(&mut self.services_in_maps);
+            let mut slow_start = std::mem::take(&mut self.slow_start);
+            let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
+            let changed = self.service_parts(topology, &remote).changed_frontends(
+                changes.services.iter().filter_map(|name| self.services.get_key_value(name)),
+                &changes.redefined,
+                &actual.services,
+                &mut in_maps,
+                &mut slow_start,
+            );
+            if !changes.redefined.is_empty() {
+                slow_start.retain(|name| self.services.contains_key(name));
+            }
+            (self.slow_start, self.services_in_maps) = (slow_start, in_maps);
+            let ChangedFrontends { frontends, removed, has_problems } = changed?;
+            self.has_old_problems |= has_problems;
+            let keys: BTreeSet<_> = frontends.keys().chain(&removed).collect();
+            let existing = keys.into_iter().filter_map(|key| Some((*key, actual.services.get(key)?.clone())));
+            difference.actual.services.extend(existing);
+            difference.desired.services.extend(frontends);
+        }
+        // Host ports get what is left in the map, so that they depend on all other entries if it is nearly full.
+        let (before, after) = (&difference.actual.services, &difference.desired.services);
+        let most = actual.services.len() + after.len().saturating_sub(before.len());
+        (before.len() == after.len() || most <= self.limits.for_services().services).then_some(())
+    }
+}
+
+/// Whether more than the frontends of a service depends on the nodes of its backends: health checks and announced
+/// addresses.
+fn depends_on_local_backends(service: &LocalService) -> bool {
+    service.external.health_check_port.is_some() || !service.external.announced.is_empty()
+}

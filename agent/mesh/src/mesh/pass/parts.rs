@@ -1,0 +1,186 @@
+//! Computes the parts of the map contents that a pass can replace independently of each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_bpf_maps::{
+    Address, CidrKey, Endpoint, IpcacheEntry, NODES_LEN, NodeEntry, NodeNumber, PolicyEntry, PolicyKey,
+    ServiceKey, SourceKey,
+};
+use landbridge_kvstore_schema::{HostPort, LocalService, NamespacedName, NumericIdentity};
+
+use crate::ipcache::{self, Ipcache};
+use crate::topology::{MeshNode, Topology};
+use crate::{Mesh, Problem, ServiceSpec, host_ports, node_numbers, node_ports, policy};
+
+impl Mesh {
+    fn other_nodes<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = &'a MeshNode> {
+        topology.nodes().iter().filter(|node| !self.local.is_this_node(&node.name))
+    }
+
+    fn numbered_nodes<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = (NodeNumber, &'a MeshNode)> {
+        self.other_nodes(topology).filter_map(|node| Some((self.numbers.get(&node.name)?, node)))
+    }
+
+    /// Assigns numbers to new nodes, and computes the `NODES` map and the entries of nodes in the ipcache.
+    pub(super) fn number_nodes(&mut self, topology: &Topology) -> BTreeMap<NodeNumber, NodeEntry> {
+        let others: Vec<_> = self.other_nodes(topology).collect();
+        let without_number = self.numbers.assign(&others, !self.complete).into_iter();
+        let problem =
+            |node: &MeshNode| Problem::NoNodeNumber { node: node.name.clone(), limit: NODES_LEN - 1 };
+        self.last_pass.node_problems = without_number.map(problem).collect();
+        let mut ipcache = Ipcache::new(&self.local, topology, &self.numbers);
+        ipcache.add_nodes();
+        ipcache.add_this_node(&self.node_addresses);
+        (self.last_pass.node_addresses, self.last_pass.cidrs) = (ipcache.addresses, ipcache.cidrs);
+        self.numbered_nodes(topology).map(|(number, node)| (number, node_numbers::entry(node))).collect()
+    }
+
+    /// Computes the `IPCACHE` map, after [`Mesh::number_nodes`].
+    pub(super) fn all_addresses(
+        &mut self,
+        topology: &Topology,
+        endpoints: &BTreeMap<Address, Endpoint>,
+    ) -> BTreeMap<Address, IpcacheEntry> {
+        let mut ipcache = Ipcache::new(&self.local, topology, &self.numbers);
+        ipcache.addresses.clone_from(&self.last_pass.node_addresses);
+        ipcache.cidrs = std::mem::take(&mut self.last_pass.cidrs);
+        ipcache
+            .addresses
+            .extend(endpoints.iter().map(|(address, pod)| (*address, ipcache::local_entry(pod))));
+        for (cluster, records) in self.clusters() {
+            ipcache.add_records(cluster, records);
+        }
+        let Ipcache { addresses, cidrs, has_cidr_records, problems, .. } = ipcache;
+        let last = &mut self.last_pass;
+        (last.cidrs, last.has_cidr_records, last.address_problems) = (cidrs, has_cidr_records, problems);
+        addresses
+    }
+
+    /// Computes the `CIDRS` and `IP_BLOCKS` maps, after [`Mesh::endpoints_and_policy`].
+    pub(super) fn cidrs_and_blocks(
+        &self,
+        topology: &Topology,
+    ) -> (BTreeMap<CidrKey, IpcacheEntry>, BTreeMap<CidrKey, IpcacheEntry>) {
+        let mut cidrs = self.last_pass.cidrs.clone();
+        self.policies.cidr_identities.add_to(&mut cidrs);
+        ipcache::add_service_cidrs(&mut cidrs, &self.service_cidrs);
+        (cidrs, self.policies.cidr_identities.blocks(self.numbered_nodes(topology)))
+    }
+
+    /// Computes the `SERVICES` and `SOURCES` maps, with host ports.
+    pub(super) fn all_services(
+        &mut self,
+        topology: &Topology,
+    ) -> (BTreeMap<ServiceKey, ServiceSpec>, BTreeSet<SourceKey>) {
+        let mut slow_start = std::mem::take(&mut self.slow_start);
+        let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
+        let parts = self.service_parts(topology, &remote);
+        let (mut services, sources, mut problems, in_maps) =
+            parts.frontends(&self.services, self.limits, &mut slow_start);
+        services.extend(self.node_marks(topology, &services));
+        let own = topology.nodes().iter().filter(|node| self.local.is_this_node(&node.name));
+        let own = own.flat_map(MeshNode::underlay_addresses).chain(self.node_addresses.iter().copied());
+        // Other programs may have cluster IPs on an interface of the node, such as the IPVS mode of kube-proxy.
+        let own = own.filter(|ip| !self.service_cidrs.iter().any(|cidr| cidr.contains(*ip)));
+        let node = host_ports::ThisNode {
+            addresses: own.collect(),
+            reserved: parts.reserved,
+            cluster: self.local.id.get(),
+            limit: self.limits.services,
+        };
+        problems.extend(host_ports::add_to(&mut services, &self.endpoints, &self.last_pods, node));
+        (self.slow_start, self.services_in_maps) = (slow_start, in_maps);
+        (self.last_pass.service_problems, self.last_pass.host_ports) = (problems, self.host_ports());
+        (services, sources)
+    }
+
+    /// See [`node_ports::node_marks`].
+    pub(super) fn node_marks(
+        &self,
+        topology: &Topology,
+        services: &BTreeMap<ServiceKey, ServiceSpec>,
+    ) -> BTreeMap<ServiceKey, ServiceSpec> {
+        node_ports::node_marks(&self.local.cluster, self.other_nodes(topology), self.localhosts, services)
+    }
+
+    /// The host ports of this node, each with address and name of its pod.
+    pub(super) fn host_ports(&self) -> Vec<(IpAddr, NamespacedName, HostPort)> {
+        let ports = self.endpoints.iter().flat_map(|(address, endpoint)| {
+            let ports = self.last_pods.get(&endpoint.pod).into_iter().flat_map(|pod| &pod.host_ports);
+            ports.map(|port| (*address, endpoint.pod.clone(), *port))
+        });
+        ports.collect()
+    }
+
+    /// Returns the addresses of a service's backends, in all clusters if it is global.
+    fn backends(&self, name: &NamespacedName, service: &LocalService) -> BTreeSet<IpAddr> {
+        let remote = self.peers.values().filter(|_| service.global);
+        let remote = remote.filter_map(|peer| peer.records.services().get(name));
+        let remote = remote.flat_map(|service| service.backends().map(|(address, _)| *address));
+        service.all_backends().map(|(address, _)| *address).chain(remote).collect()
+    }
+
+    /// Computes the `ENDPOINTS` and `POLICY` maps.
+    pub(super) fn endpoints_and_policy(
+        &mut self,
+        topology: &Topology,
+    ) -> (BTreeMap<Address, Endpoint>, BTreeMap<PolicyKey, PolicyEntry>) {
+        // A set, because a pod with two addresses is only one problem.
+        let mut problems = BTreeSet::new();
+        for endpoint in self.endpoints.values() {
+            let Some(identity) = self.last_pods.get(&endpoint.pod).map(|pod| NumericIdentity(pod.identity))
+            else {
+                problems.insert(Problem::UnknownPod { pod: endpoint.pod.clone() });
+                continue;
+            };
+            if !self.own.identities().contains_key(&identity) {
+                let pod = endpoint.pod.clone();
+                problems.insert(Problem::UnknownLabels { pod, identity: identity.0 });
+            }
+        }
+        self.last_pass.endpoint_problems = problems.into_iter().collect();
+        let in_rules = self.services.iter().filter(|(name, _)| self.policies.refer_to(name));
+        let backends = in_rules.map(|(name, service)| (name, self.backends(name, service))).collect();
+        let peers = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records));
+        let clusters = || std::iter::once((&self.local.cluster, &self.own)).chain(peers.clone());
+        let context = policy::PolicyContext {
+            local: self.local.id,
+            clusters: clusters().filter_map(|(cluster, records)| Some((cluster, records.id()?))).collect(),
+            identities: clusters()
+                .flat_map(|(_, records)| {
+                    records.identities().iter().map(|(identity, labels)| (*identity, labels))
+                })
+                .collect(),
+            pods: &self.pods,
+            records: &self.own,
+            peers: peers.collect(),
+            topology,
+            backends,
+            pod_families: [IpAddr::is_ipv4, IpAddr::is_ipv6].map(|is| self.endpoints.keys().any(is)),
+            is_complete: self.complete,
+            limits: self.limits,
+        };
+        let (by_subject, policy) = self.policies.rule_sets_of(&self.last_pods, &context);
+        let endpoints = self.endpoints.iter().filter_map(|(ip, endpoint)| {
+            let subject = self.policies.subject(&endpoint.pod)?;
+            let sets = by_subject.get(subject)?;
+            let entry = Endpoint {
+                interface: endpoint.interface,
+                identity: subject.identity.0,
+                ingress: sets.ingress,
+                egress: sets.egress,
+                mac: endpoint.mac,
+                host_mac: endpoint.host_mac,
+                id: endpoint.id,
+                port_prefixes: sets.port_prefixes,
+                ingress_unused_forms: sets.ingress_unused_forms,
+                egress_unused_forms: sets.egress_unused_forms,
+                flags: if endpoint.is_audited { Endpoint::AUDIT } else { 0 }
+                    | if endpoint.is_rate_limited { Endpoint::RATE_LIMITED } else { 0 },
+            };
+            Some((Address::from(*ip), entry))
+        });
+        (endpoints.collect(), policy)
+    }
+}

@@ -1,0 +1,197 @@
+//! Computes the frontends of single services, as long as no other service depends on their changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_bpf_maps::{Address, ServiceKey};
+use landbridge_kvstore_schema::{ExternalAccess, FailoverReport, LocalService, NamespacedName};
+
+use super::{Services, failover, first_id, has_no_backends, next_id, room_of, settings_of, take_room};
+use crate::frontends::{self, frontends_of};
+use crate::slow_start::SlowStart;
+use crate::{MapLimits, ServiceSpec};
+
+type Frontends = BTreeMap<ServiceKey, ServiceSpec>;
+
+/// The services as of the last pass.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServicesInMaps {
+    ids: BTreeMap<NamespacedName, u32>,
+    used_ids: BTreeSet<u32>,
+    /// How often services declare an address, as cluster IP or external address.
+    declared: BTreeMap<IpAddr, usize>,
+    external: BTreeSet<IpAddr>,
+    /// See [`frontends::holders`].
+    holders: BTreeMap<Address, NamespacedName>,
+    /// What is left in the maps. `None` if a service had no room: it may have some after a change of another one.
+    room: Option<MapLimits>,
+    /// Services whose preferred clusters do not get all connections.
+    pub(crate) failovers: BTreeMap<NamespacedName, FailoverReport>,
+    /// Global services that refuse connections, because no cluster has a backend.
+    pub(crate) without_backends: BTreeSet<NamespacedName>,
+}
+
+/// Result of [`Services::changed_frontends`].
+#[derive(Default)]
+pub(crate) struct ChangedFrontends {
+    pub(crate) frontends: Frontends,
+    /// Former frontends of redefined services. Those that are in `frontends`, too, stay.
+    pub(crate) removed: Vec<ServiceKey>,
+    /// Whether other clusters have backends that cannot be used.
+    pub(crate) has_problems: bool,
+}
+
+impl ServicesInMaps {
+    pub(super) fn new(
+        services: &BTreeMap<NamespacedName, LocalService>,
+        ids: BTreeMap<NamespacedName, u32>,
+        room: Option<MapLimits>,
+    ) -> Self {
+        let external = || services.values().flat_map(|service| &service.external.addresses);
+        let mut declared = BTreeMap::new();
+        for address in services.values().flat_map(|service| &service.addresses).chain(external()) {
+            *declared.entry(address.to_canonical()).or_default() += 1;
+        }
+        let holders = frontends::holders(services).into_iter();
+        Self {
+            used_ids: ids.values().copied().collect(),
+            ids,
+            declared,
+            external: external().copied().collect(),
+            holders: holders.map(|(address, name)| (address, name.clone())).collect(),
+            room,
+            ..Self::default()
+        }
+    }
+
+    /// All cluster IPs and external addresses.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.declared.keys().copied()
+    }
+
+    /// Whether a backend has the external address of a service. It then takes ports from that service, see
+    /// [`frontends::owners`].
+    pub(crate) fn has_external_backend(&self, service: &LocalService) -> bool {
+        service.all_backends().any(|(address, _)| self.external.contains(address))
+    }
+
+    /// Forgets a service. Returns `None` if another one may get its address or ID.
+    fn remove(&mut self, name: &NamespacedName, service: &LocalService, actual: &Frontends) -> Option<()> {
+        let id = self.ids.remove(name).filter(|id| !self.used_ids.contains(&next_id(*id)))?;
+        self.used_ids.remove(&id);
+        for address in &service.addresses {
+            self.declared.remove(&address.to_canonical()).filter(|count| *count == 1)?;
+        }
+        let room = self.room.as_mut()?;
+        room.services += frontends_of(service).count();
+        for key in frontends_of(service).map(|frontend| frontend.key).collect::<BTreeSet<_>>() {
+            give_back_room(actual.get(&key)?, room);
+        }
+        self.failovers.remove(name);
+        self.without_backends.remove(name);
+        Some(())
+    }
+
+    /// Adds a service, and returns its frontends without backends. `None` if another one has its address or ID.
+    fn add(&mut self, name: &NamespacedName, service: &LocalService) -> Option<Frontends> {
+        let id = Some(first_id(name)).filter(|id| self.used_ids.insert(*id))?;
+        self.ids.insert(name.clone(), id);
+        if service.addresses.iter().any(|address| self.declared.insert(address.to_canonical(), 1).is_some()) {
+            return None;
+        }
+        let room = self.room.as_mut()?;
+        room.services = room.services.checked_sub(frontends_of(service).count())?;
+        let empty = ServiceSpec { settings: settings_of(service, id), backends: Vec::new() };
+        Some(frontends_of(service).map(|frontend| (frontend.key, empty.clone())).collect())
+    }
+}
+
+impl Services<'_> {
+    /// Computes the frontends of the `changed` services. `redefined` has their former state if more than backends has
+    /// changed, also for those that are gone.
+    ///
+    /// Returns `None` if all services have to be computed. `in_maps` is no longer valid then.
+    pub(crate) fn changed_frontends<'s>(
+        &self,
+        changed: impl Iterator<Item = (&'s NamespacedName, &'s LocalService)>,
+        redefined: &BTreeMap<NamespacedName, Option<LocalService>>,
+        actual: &Frontends,
+        in_maps: &mut ServicesInMaps,
+        slow_start: &mut SlowStart,
+    ) -> Option<ChangedFrontends> {
+        let mut found = ChangedFrontends::default();
+        // A new service may get the address of one that is gone.
+        for (name, before) in redefined {
+            let Some(before) = before else { continue };
+            in_maps.remove(name, self.with_cluster_ips_only(before)?, actual)?;
+            found.removed.extend(frontends_of(before).map(|frontend| frontend.key));
+        }
+        for (name, service) in changed {
+            let added = if redefined.contains_key(name) {
+                Some(in_maps.add(name, self.with_cluster_ips_only(service)?)?)
+            } else {
+                None
+            };
+            let existing = added.as_ref().unwrap_or(actual);
+            self.select_backends(name, service, existing, in_maps, slow_start, &mut found)?;
+        }
+        Some(found)
+    }
+
+    /// Returns the service if it has no other frontends than cluster IPs, and none where a host port may be.
+    fn with_cluster_ips_only<'s>(&self, service: &'s LocalService) -> Option<&'s LocalService> {
+        let has_others = service.external != ExternalAccess::default()
+            || service.ports.iter().any(|port| port.node_port.is_some())
+            || service.addresses.iter().any(|address| self.reserved.is_node(address.to_canonical()));
+        (!has_others).then_some(service)
+    }
+
+    /// Adds the `existing` frontends of a service to `found`, with their present backends.
+    fn select_backends(
+        &self,
+        name: &NamespacedName,
+        service: &LocalService,
+        existing: &Frontends,
+        in_maps: &mut ServicesInMaps,
+        slow_start: &mut SlowStart,
+        found: &mut ChangedFrontends,
+    ) -> Option<()> {
+        let (id, room) = (*in_maps.ids.get(name)?, in_maps.room.as_mut()?);
+        let candidates = self.current_candidates(name, service, slow_start, |_, _| found.has_problems = true);
+        found.has_problems |= self.other_ports(name, service).next().is_some();
+        let mut changed = Frontends::new();
+        for frontend in frontends_of(service) {
+            let Some(before) = existing.get(&frontend.key) else {
+                let holder = in_maps.holders.get(&frontend.key.address);
+                if self.reserved.has(&frontend.key) || holder.is_some_and(|holder| holder != name) {
+                    continue;
+                }
+                return None;
+            };
+            // Another service may have the same address and port.
+            if before.settings.service == id && !changed.contains_key(&frontend.key) {
+                give_back_room(before, room);
+                let spec = ServiceSpec {
+                    settings: before.settings,
+                    backends: candidates.select(service, &frontend),
+                };
+                if take_room(&spec, room).is_some() {
+                    return None;
+                }
+                changed.insert(frontend.key, spec);
+            }
+        }
+        in_maps.failovers.remove(name);
+        in_maps.failovers.extend(failover(name, service, &candidates, &changed));
+        in_maps.without_backends.remove(name);
+        in_maps.without_backends.extend(has_no_backends(service, &changed).then(|| name.clone()));
+        found.frontends.extend(changed);
+        Some(())
+    }
+}
+
+fn give_back_room(spec: &ServiceSpec, room: &mut MapLimits) {
+    let (positions, groups) = room_of(spec);
+    room.backends = room.backends.saturating_add(positions);
+    room.tables = room.tables.saturating_add(groups);
+}

@@ -1,0 +1,278 @@
+//! A pass computes only what has changed, with the same results as a new computation.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use landbridge_kvstore_schema::{
+    Drains, ExternalAccess, HostPort, LabelExpression, LabelOperator, LandbridgeRecord, LocalPod, LocalPort,
+    LocalService, Policy, PolicyPeer, PolicyRule, Protocol, Ramp, Selector, ServiceName,
+};
+use proptest::prelude::*;
+use proptest::sample::Index;
+
+use super::fixture::*;
+use super::record_order::KEYS;
+use crate::{MapContents, MapLimits, Mesh, PassScope};
+
+const HTTP: Port = ("http", Protocol::Tcp, 80);
+/// A label that identities leave out.
+const INDEX: &str = "index";
+
+fn service(address: &str, backends: &[&str]) -> LocalService {
+    LocalService {
+        addresses: vec![ip(address)],
+        ports: vec![local_port(HTTP)],
+        global: true,
+        backends: backends.iter().map(|backend| (ip(backend), ready_backend(&[HTTP]))).collect(),
+        ..LocalService::default()
+    }
+}
+
+fn with_node_port(service: LocalService) -> LocalService {
+    let port = LocalPort { node_port: Some(port_number(30_080)), ..local_port(HTTP) };
+    LocalService { ports: vec![port], ..service }
+}
+
+fn with_external(address: &str, port: u16, service: LocalService) -> LocalService {
+    let external = ExternalAccess { addresses: [ip(address)].into(), ..ExternalAccess::default() };
+    LocalService { external, ports: vec![local_port(("http", Protocol::Tcp, port))], ..service }
+}
+
+fn with_health_check(service: LocalService) -> LocalService {
+    let external =
+        ExternalAccess { health_check_port: Some(port_number(30_999)), ..ExternalAccess::default() };
+    LocalService { external, ..service }
+}
+
+/// A pod with the label [`INDEX`], and the identity with this index.
+fn indexed_pod(index: u32) -> Record {
+    let (key, value) = pod("shop/db", identity("a", index));
+    let labels = [(INDEX.to_owned(), "0".to_owned())].into();
+    (key.clone(), LocalPod { labels, ..LocalPod::decode(&key, &value).unwrap() }.encode())
+}
+
+/// Allows pods that have all these labels.
+fn allow_pods(keys: &[&str]) -> Record {
+    let exists = |key: &&str| LabelExpression {
+        key: key.parse().unwrap(),
+        operator: LabelOperator::Exists,
+        values: Vec::new(),
+    };
+    let pods = PolicyPeer::Pods(Selector { expressions: keys.iter().map(exists).collect() });
+    let rule = PolicyRule { peers: Some(vec![pods]), ..PolicyRule::default() };
+    let pod_labels = keys.iter().filter(|key| **key == INDEX).map(ToString::to_string).collect();
+    policy("shop/peers", &Policy { egress: Some(vec![rule]), pod_labels, ..Policy::default() })
+}
+
+fn allow_service(name: &str) -> Record {
+    let services = vec![ServiceName { namespace: None, name: object(name) }];
+    let rule = PolicyRule { peers: Some(Vec::new()), services, ..PolicyRule::default() };
+    policy("shop/peers", &Policy { egress: Some(vec![rule]), ..Policy::default() })
+}
+
+fn pod_with_host_port(name: &str) -> Record {
+    let (key, value) = pod(name, identity("a", 1));
+    let port = port_number(80);
+    let host_port =
+        HostPort { address: None, host_port: port, container_port: port, protocol: Protocol::Tcp };
+    let record = LocalPod { host_ports: vec![host_port], ..LocalPod::decode(&key, &value).unwrap() };
+    (key, record.encode())
+}
+
+fn allow_cidr(range: &str) -> Record {
+    let peer = PolicyPeer::Addresses { range: range.parse().unwrap(), except: Vec::new(), mesh: true };
+    let rule = PolicyRule { peers: Some(vec![peer]), ..PolicyRule::default() };
+    policy("shop/cidr", &Policy { egress: Some(vec![rule]), ..Policy::default() })
+}
+
+/// Values of keys whose changes affect each other.
+static RELATED: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
+    let services = |name| {
+        let all = [
+            service("10.96.0.20", &["10.1.3.9"]),
+            service("10.96.0.20", &["10.80.0.1", "192.0.2.1"]),
+            service("10.96.0.21", &[]),
+            // Addresses of this node, of a pod CIDR of cluster b, and of a backend there.
+            service("172.30.1.1", &[]),
+            service("10.2.4.200", &[]),
+            service("10.80.0.2", &[]),
+            with_node_port(service("10.96.0.22", &["10.1.3.9"])),
+            with_health_check(service("10.96.0.25", &["10.80.0.1"])),
+            with_external("192.0.2.1", 80, service("10.96.0.23", &[])),
+            with_external("172.30.1.3", 10_250, service("10.96.0.24", &[])),
+        ];
+        all.iter().map(|service| local_service(name, service)).collect()
+    };
+    vec![
+        services("shop/one"),
+        services("shop/two"),
+        vec![service_record("b", "shop/one", &[("10.2.4.9", vec![HTTP]), ("10.80.0.2", vec![HTTP])])],
+        vec![service_record("c", "shop/two", &[("10.2.4.9", vec![HTTP])])],
+        vec![node("a", "a3", "172.30.1.3", "10.1.3.0/24"), node("a", "a3", "172.30.1.4", "10.2.4.0/24")],
+        vec![node("b", "b4", "172.30.2.4", "10.2.4.0/24"), node("b", "b4", "172.30.2.5", "10.2.5.0/24")],
+        vec![
+            ip_record("b", "10.2.4.9", "", identity("b", 1)),
+            ip_record("b", "10.2.4.9", "172.30.2.4", identity("b", 1)),
+        ],
+        vec![ip_record("b", "172.30.2.4", "", identity("b", 1))],
+        vec![ip_record("b", "10.80.0.1", "", identity("b", 1))],
+        vec![ip_record("c", "10.96.0.21/32", "", identity("c", 1))],
+        // Addresses outside of pod CIDRs.
+        ["172.30.2.4", "172.30.2.1"].map(|host| ip_record("b", "10.80.0.2", host, identity("b", 1))).into(),
+        ["172.30.1.3", "172.30.1.1"].map(|host| ip_record("a", "10.80.0.1", host, identity("a", 1))).into(),
+        vec![pod("shop/web", identity("a", 2)), pod_with_host_port("shop/web")],
+        vec![allow_cidr("172.30.2.0/24"), allow_cidr("10.2.4.0/25")],
+        // Rules that depend on identities, pods and backends.
+        vec![allow_pods(&["app"]), allow_pods(&["app", INDEX]), allow_service("one")],
+        vec![indexed_pod(1), indexed_pod(2), pod("shop/db", identity("a", 1))],
+        [1, 2].map(|index| named_ip_record("a", "10.1.2.8", "", identity("a", index), "shop/db")).into(),
+    ]
+});
+
+const PODS: [(&str, &str); 4] = [
+    ("10.1.1.9", "shop/cart"),
+    ("10.1.1.9", "shop/unknown"),
+    ("10.1.1.8", "shop/web"),
+    ("10.80.0.1", "shop/web"),
+];
+const UNREACHABLE: [(&str, &str); 4] = [("a", "a2"), ("a", "a3"), ("b", "b1"), ("b", "b4")];
+
+#[derive(Clone, Debug)]
+enum Change {
+    Put(Record),
+    Delete(String),
+    Pods(Vec<(&'static str, &'static str)>),
+    Unreachable(Vec<(&'static str, &'static str)>),
+}
+
+fn any_change() -> impl Strategy<Value = Change> {
+    let of = |keys: &'static [Vec<Record>]| {
+        (any::<Index>(), any::<Index>(), proptest::bool::weighted(0.7)).prop_map(|(key, value, is_put)| {
+            let record = value.get(key.get(keys).as_slice()).clone();
+            if is_put { Change::Put(record) } else { Change::Delete(record.0) }
+        })
+    };
+    // This record is rare, because most passes compute everything while it exists.
+    let cidr = ip_record("b", "10.2.4.0/28", "172.30.2.4", identity("b", 1));
+    prop_oneof![
+        40 => of(&RELATED),
+        20 => of(&KEYS),
+        4 => proptest::sample::subsequence(&PODS, 0..=3).prop_map(Change::Pods),
+        4 => proptest::sample::subsequence(&UNREACHABLE, 0..=3).prop_map(Change::Unreachable),
+        1 => Just(Change::Put(cidr.clone())),
+        2 => Just(Change::Delete(cidr.0)),
+    ]
+}
+
+fn apply(mesh: &mut Mesh, change: &Change) {
+    match change {
+        Change::Put(record) => drop(put(mesh, record)),
+        Change::Delete(key) => mesh.apply(key, None).unwrap(),
+        Change::Pods(pods) => {
+            let pods = pods.iter().zip(1..).map(|((address, name), id)| (ip(address), endpoint(name, id)));
+            mesh.set_endpoints(pods.collect());
+        }
+        Change::Unreachable(nodes) => mesh.set_reachability(&unreachable(nodes)),
+    }
+}
+
+/// Makes a pass, and checks its results.
+fn pass(mesh: &mut Mesh, actual: &mut MapContents) -> PassScope {
+    let mut new = mesh.clone();
+    let expected = new.desired();
+    let pass = mesh.pass(actual);
+    assert_eq!(pass.writes, expected.writes(actual, true));
+    pass.writes.iter().for_each(|write| actual.apply(write));
+    assert_eq!(mesh.failovers(), new.failovers());
+    assert_eq!(mesh.services_without_backends(), new.services_without_backends());
+    assert_eq!(mesh.slow_starts(), new.slow_starts());
+    if !mesh.has_old_problems() {
+        assert_eq!(mesh.problems(), new.problems());
+    }
+    pass.scope
+}
+
+#[test]
+fn usual_changes_do_not_compute_everything() {
+    use PassScope::{Entries, Parts};
+    let mut mesh = mesh_with_nodes([identity_record("a", 1, &[]), pod("shop/cart", identity("a", 1))]);
+    let mut actual = MapContents::default();
+    assert_eq!(pass(&mut mesh, &mut actual), PassScope::Everything);
+    let cart = |address, backends| local_service("shop/cart", &service(address, backends));
+    let b3 = node("b", "b3", "172.30.2.3", "10.2.3.0/24");
+    for (change, scope) in [
+        (Change::Put(ip_record("b", "10.2.1.9", "172.30.2.1", identity("b", 1))), Entries),
+        (Change::Put(ip_record("b", "10.80.0.1", "172.30.2.1", identity("b", 1))), Entries),
+        (Change::Put(cart("10.96.0.10", &[])), Entries),
+        (Change::Put(cart("10.96.0.10", &["10.1.2.9"])), Entries),
+        (Change::Put(cart("10.96.0.11", &["10.1.1.8", "10.1.2.9"])), Entries),
+        (Change::Unreachable(vec![("a", "a2")]), Parts),
+        (Change::Delete(cart("10.96.0.11", &[]).0), Entries),
+        (Change::Put(local_service("shop/web", &with_node_port(service("10.96.0.12", &[])))), Parts),
+        (Change::Pods(vec![("10.1.1.9", "shop/cart")]), Parts),
+        (Change::Put(allow_cidr("192.0.2.0/24")), Parts),
+        (Change::Put(b3.clone()), Parts),
+        (Change::Delete(b3.0), Parts),
+        (Change::Pods(Vec::new()), Parts),
+    ] {
+        let before = actual.clone();
+        apply(&mut mesh, &change);
+        assert_eq!(pass(&mut mesh, &mut actual), scope, "{change:?}");
+        assert_ne!(actual, before, "{change:?}");
+    }
+}
+
+#[test]
+fn the_end_of_a_drain_is_a_change_of_health_checks() {
+    let ramp = Ramp { start: 0, end: 60_000, from: Ramp::ALL, to: 0 };
+    let drains = Drains { nodes: [(object("a1"), ramp)].into(), ..Drains::default() };
+    let mut mesh = mesh_with_nodes([
+        local_service("shop/cart", &with_health_check(service("10.96.0.10", &["10.1.1.9"]))),
+        (Drains::key().to_string(), drains.encode()),
+    ]);
+    let mut actual = MapContents::default();
+    pass(&mut mesh, &mut actual);
+    mesh.set_time(ramp.end);
+    assert_eq!(pass(&mut mesh, &mut actual), PassScope::Parts);
+}
+
+fn any_limits() -> impl Strategy<Value = MapLimits> {
+    let small = (8..32_usize, 8..24_usize).prop_map(|(services, backends)| MapLimits {
+        services,
+        backends,
+        ..MapLimits::NONE
+    });
+    prop_oneof![Just(MapLimits::NONE), small]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
+    #[test]
+    fn changes_lead_to_the_same_writes(
+        with_conflicts: bool,
+        limits in any_limits(),
+        batches in proptest::collection::vec(proptest::collection::vec(any_change(), 1..4), 1..40),
+    ) {
+        let records = [identity_record("a", 1, &[("app", "cart")]), identity_record("a", 2, &[]), pod("shop/cart", identity("a", 1))];
+        let mut mesh = mesh_with_nodes(records).with_limits(limits);
+        for values in KEYS.iter().filter(|_| with_conflicts) {
+            let _ = put(&mut mesh, &values[0]);
+        }
+        mesh.set_endpoints(BTreeMap::from([(ip("10.1.1.9"), endpoint("shop/cart", 1))]));
+        let mut actual = MapContents::default();
+        let mut besides_maps = None;
+        for (batch, step) in batches.iter().zip(1..) {
+            batch.iter().for_each(|change| apply(&mut mesh, change));
+            mesh.set_time(step * 10_000);
+            // The audit of the agent.
+            if step % 4 == 0 && mesh.has_old_problems() {
+                mesh.recompute();
+            }
+            let scope = pass(&mut mesh, &mut actual);
+            let now = Some((mesh.health_checks(), mesh.remote_nodes()));
+            prop_assert!(scope != PassScope::Entries || now == besides_maps);
+            besides_maps = now;
+        }
+    }
+}
