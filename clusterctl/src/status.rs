@@ -39,7 +39,7 @@ Examples:
   clusterctl status a -o json | jq -r '.clusters[].problems[]'
 
 Exit codes:
-  0  no problems
+  0  no problems; a service without backends is only a warning
   1  no cluster responded
   3  problems found
   5  some clusters did not respond";
@@ -186,13 +186,16 @@ fn problems(answers: &Answers) -> String {
     lines.extend(
         answers.unreachable.iter().map(|unreachable| format!("{} {}", Mark::Bad, unreachable.reason)),
     );
-    if lines.is_empty() {
-        lines.push(format!("{} no problems found{}", Mark::Good, next_step(&answers.clusters)));
-    }
-    lines.extend(services_without_backends(answers).map(|service| {
+    let warnings = services_without_backends(answers).map(|service| {
         let command = Tone::Command.paint("clusterctl services");
         format!("{} service {service} has no healthy backends: {command}", Mark::Warning)
-    }));
+    });
+    let warnings: Vec<_> = warnings.collect();
+    if lines.is_empty() {
+        let checked = if warnings.is_empty() { "" } else { " in clusters, nodes and their connections" };
+        lines.push(format!("{} no problems found{checked}{}", Mark::Good, next_step(&answers.clusters)));
+    }
+    lines.extend(warnings);
     lines.join("\n")
 }
 
