@@ -7,16 +7,17 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_kvstore_schema::{ClientTraffic, ClusterName, Drains, NamespacedName, ObjectName, Ramp};
+use landbridge_kvstore_schema::{
+    ClientTraffic, ClusterName, Drains, NamespacedName, ObjectName, Ramp, TrafficRecords,
+};
 
 /// Shares change at multiples of this time only. Each change computes all services, and a peer may publish thousands of ramps.
 const STEP_MILLIS: i64 = 250;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Traffic {
-    /// What each cluster takes out of service. A cluster without such parts has no entry.
-    drains: BTreeMap<ClusterName, Drains>,
-    clients: ClientTraffic,
+    /// A cluster that takes nothing out of service has no entry.
+    records: TrafficRecords,
     /// In milliseconds since 1970.
     now: i64,
     next_change: Option<i64>,
@@ -25,15 +26,15 @@ pub(crate) struct Traffic {
 impl Traffic {
     pub(crate) fn set_drains(&mut self, cluster: &ClusterName, drains: Drains) {
         if drains.is_empty() {
-            self.drains.remove(cluster);
+            self.records.drains.remove(cluster);
         } else {
-            self.drains.insert(cluster.clone(), drains);
+            self.records.drains.insert(cluster.clone(), drains);
         }
         self.find_next_change();
     }
 
     pub(crate) fn set_clients(&mut self, clients: ClientTraffic) {
-        self.clients = clients;
+        self.records.clients = clients;
         self.find_next_change();
     }
 
@@ -66,8 +67,7 @@ impl Traffic {
         cluster: &ClusterName,
         node: Option<&ObjectName>,
     ) -> u32 {
-        let shares = self.drains_of(cluster).map(|drains| drains.share(service, node, self.now));
-        shares.min().unwrap_or(Ramp::ALL)
+        self.records.share(service, cluster, node, self.now)
     }
 
     /// Whether a forced drain has removed the backends of a service on a node.
@@ -77,7 +77,7 @@ impl Traffic {
         cluster: &ClusterName,
         node: Option<&ObjectName>,
     ) -> bool {
-        self.drains_of(cluster).any(|drains| drains.removes(service, node, self.now))
+        self.records.removes(service, cluster, node, self.now)
     }
 
     /// Returns a cluster in which a forced drain has removed backends of a service.
@@ -86,28 +86,24 @@ impl Traffic {
             let mut nodes = drains.forced_on_nodes.keys().map(Some).chain([None]);
             nodes.any(|node| drains.removes(service, node, self.now))
         };
-        let mut all = self.drains.iter().chain(&self.clients.peers);
+        let mut all = self.records.drains.iter().chain(&self.records.clients.peers);
         all.find(|(_, drains)| removes(drains)).map(|(cluster, _)| cluster)
     }
 
     /// Returns the share of new connections for a node, regardless of the service.
     pub(crate) fn node_share(&self, cluster: &ClusterName, node: &ObjectName) -> u32 {
-        let ramps = self.drains_of(cluster).filter_map(|drains| drains.nodes.get(node));
+        let ramps = self.records.drains_of(cluster).filter_map(|drains| drains.nodes.get(node));
         ramps.map(|ramp| ramp.at(self.now)).min().unwrap_or(Ramp::ALL)
     }
 
     /// Returns the weights of clusters that replace those of the service.
     pub(crate) fn weights(&self, service: &NamespacedName) -> Option<BTreeMap<ClusterName, u32>> {
-        let weights = self.clients.weights.get(service)?.iter();
+        let weights = self.records.clients.weights.get(service)?.iter();
         Some(weights.map(|(cluster, ramp)| (cluster.clone(), ramp.at(self.now))).collect())
     }
 
-    fn drains_of(&self, cluster: &ClusterName) -> impl Iterator<Item = &Drains> {
-        self.drains.get(cluster).into_iter().chain(self.clients.peers.get(cluster))
-    }
-
     fn ramps(&self) -> impl Iterator<Item = &Ramp> {
-        self.drains.values().flat_map(Drains::ramps).chain(self.clients.ramps())
+        self.records.drains.values().flat_map(Drains::ramps).chain(self.records.clients.ramps())
     }
 
     fn find_next_change(&mut self) {

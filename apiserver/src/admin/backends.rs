@@ -6,12 +6,11 @@ use std::net::IpAddr;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, ClusterService, IpPrefix, Keyspace, Kind, LocalService, NamespacedName, Node,
-    NodeReport, ObjectName, Origin, Peer, RecordName, count_backends,
+    NodeReport, ObjectName, Origin, Peer, RecordName, TrafficRecords, count_backends,
 };
 
 use super::AdminContext;
 use super::error::AdminError;
-use super::status::traffic::TrafficRecords;
 
 /// Peers whose records are read at the same time.
 const CONCURRENT_PEERS: usize = 16;

@@ -23,10 +23,9 @@ use landbridge_apiserver_api::v1::{
 };
 use landbridge_kvstore_schema::{
     AddressType, ClusterId, ClusterName, Kind, LocalService, NamespacedName, Node, NodeReport, ObjectName,
-    Peer, Validity, count_backends,
+    Peer, TrafficRecords, Validity, count_backends,
 };
 
-use self::traffic::TrafficRecords;
 use super::backends::{Backend, Backends};
 use crate::peers::state::PeerState;
 
@@ -88,8 +87,8 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
         problem_codes: problems.codes,
         replicas: snapshot.replicas.clone(),
         certificates: certificates(snapshot),
-        drains: snapshot.traffic.drain_statuses(snapshot.now_seconds * 1000),
-        weights: snapshot.traffic.weight_statuses(snapshot.now_seconds * 1000),
+        drains: traffic::drain_statuses(&snapshot.traffic, snapshot.now_seconds * 1000),
+        weights: traffic::weight_statuses(&snapshot.traffic, snapshot.now_seconds * 1000),
         failovers: failovers::failovers(&snapshot.reports),
     }
 }

@@ -65,7 +65,7 @@ pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,
     used_ca_key,
 };
-pub use traffic::{ClientTraffic, Drains, Ramp, is_local_traffic_key};
+pub use traffic::{ClientTraffic, Drains, Ramp, TrafficRecords, is_local_traffic_key};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -9,12 +9,11 @@ use landbridge_daemon::chain;
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{
     Area, ClusterName, LandbridgeKey, LandbridgeRecord, LocalService, NamespacedName, NodeReport, ObjectName,
-    Peer,
+    Peer, TrafficRecords,
 };
 
 use super::super::AdminContext;
 use super::super::error::AdminError;
-use super::traffic::TrafficRecords;
 use super::{PeerSnapshot, StatusSnapshot, response};
 
 impl AdminContext {

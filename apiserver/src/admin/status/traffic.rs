@@ -4,66 +4,26 @@ use std::collections::BTreeMap;
 
 use landbridge_apiserver_api::v1::{DrainStatus, WeightStatus};
 use landbridge_kvstore_schema::{
-    ClientTraffic, ClusterName, Drains, LandbridgeRecord, NamespacedName, ObjectName, Ramp,
+    ClientTraffic, ClusterName, Drains, LandbridgeRecord, NamespacedName, Ramp, TrafficRecords,
 };
 
 use super::super::AdminContext;
 use super::super::error::AdminError;
 
-/// The records that say where operators have shifted traffic.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in super::super) struct TrafficRecords {
-    /// What this cluster and its peers take out of service.
-    pub(in super::super) drains: BTreeMap<ClusterName, Drains>,
-    pub(in super::super) clients: ClientTraffic,
+pub(super) fn drain_statuses(traffic: &TrafficRecords, now: i64) -> Vec<DrainStatus> {
+    let published = traffic.drains.iter().flat_map(|(name, drains)| drain_status(name, drains, false, now));
+    let here = traffic.clients.peers.iter().flat_map(|(name, drains)| drain_status(name, drains, true, now));
+    published.chain(here).collect()
 }
 
-impl TrafficRecords {
-    /// Returns the share of new connections from this cluster for the backends of a service.
-    pub(in super::super) fn share(
-        &self,
-        service: &NamespacedName,
-        cluster: &ClusterName,
-        node: Option<&ObjectName>,
-        now: i64,
-    ) -> u32 {
-        self.drains_of(cluster).map(|drains| drains.share(service, node, now)).min().unwrap_or(Ramp::ALL)
-    }
-
-    /// Whether a forced drain has removed the backends of a service.
-    pub(super) fn removes(
-        &self,
-        service: &NamespacedName,
-        cluster: &ClusterName,
-        node: Option<&ObjectName>,
-        now: i64,
-    ) -> bool {
-        self.drains_of(cluster).any(|drains| drains.removes(service, node, now))
-    }
-
-    fn drains_of(&self, cluster: &ClusterName) -> impl Iterator<Item = &Drains> {
-        self.drains.get(cluster).into_iter().chain(self.clients.peers.get(cluster))
-    }
-
-    pub(super) fn drain_statuses(&self, now: i64) -> Vec<DrainStatus> {
-        let published = self.drains.iter().flat_map(|(name, drains)| drain_status(name, drains, false, now));
-        let here = self.clients.peers.iter().flat_map(|(name, drains)| drain_status(name, drains, true, now));
-        published.chain(here).collect()
-    }
-
-    pub(super) fn weight_statuses(&self, now: i64) -> Vec<WeightStatus> {
-        let status = |(service, weights): (&NamespacedName, &BTreeMap<ClusterName, Ramp>)| WeightStatus {
-            service: service.to_string(),
-            shares: weights.iter().map(|(name, ramp)| (name.to_string(), ramp.at(now))).collect(),
-            targets: weights.iter().map(|(name, ramp)| (name.to_string(), ramp.to)).collect(),
-            complete_millis: weights
-                .values()
-                .map(|ramp| complete_millis(ramp, now))
-                .max()
-                .unwrap_or_default(),
-        };
-        self.clients.weights.iter().map(status).collect()
-    }
+pub(super) fn weight_statuses(traffic: &TrafficRecords, now: i64) -> Vec<WeightStatus> {
+    let status = |(service, weights): (&NamespacedName, &BTreeMap<ClusterName, Ramp>)| WeightStatus {
+        service: service.to_string(),
+        shares: weights.iter().map(|(name, ramp)| (name.to_string(), ramp.at(now))).collect(),
+        targets: weights.iter().map(|(name, ramp)| (name.to_string(), ramp.to)).collect(),
+        complete_millis: weights.values().map(|ramp| complete_millis(ramp, now)).max().unwrap_or_default(),
+    };
+    traffic.clients.weights.iter().map(status).collect()
 }
 
 impl AdminContext {

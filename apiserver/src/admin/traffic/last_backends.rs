@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use landbridge_kvstore_schema::{ClusterName, Drains, LocalService, NamespacedName, ObjectName, Ramp};
+use landbridge_kvstore_schema::{
+    ClusterName, Drains, LocalService, NamespacedName, ObjectName, Ramp, TrafficRecords,
+};
 
 use crate::admin::backends::Backends;
-use crate::admin::status::traffic::TrafficRecords;
 
 /// What an operator drains: a cluster, one of its nodes, or one of its services.
 #[derive(Clone, Debug, PartialEq, Eq)]

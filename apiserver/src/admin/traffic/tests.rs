@@ -1,6 +1,5 @@
-use landbridge_kvstore_schema::{LocalBackend, LocalService, NodeReport, PathReport};
+use landbridge_kvstore_schema::{LocalBackend, LocalService, NodeReport, PathReport, TrafficRecords};
 
-use super::super::status::traffic::TrafficRecords;
 use super::*;
 use crate::admin::backends::{Backends, UnreachableNodes};
 use crate::peers::admission::tests::node as node_record;

@@ -213,6 +213,43 @@ impl ClientTraffic {
     }
 }
 
+/// All records of this module in the store of one cluster. Times are in milliseconds since 1970.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TrafficRecords {
+    /// What this cluster and its peers take out of service.
+    pub drains: BTreeMap<ClusterName, Drains>,
+    pub clients: ClientTraffic,
+}
+
+impl TrafficRecords {
+    /// Returns the share of new connections from this cluster for the backends of a service, at most [`Ramp::ALL`].
+    pub fn share(
+        &self,
+        service: &NamespacedName,
+        cluster: &ClusterName,
+        node: Option<&ObjectName>,
+        now: i64,
+    ) -> u32 {
+        self.drains_of(cluster).map(|drains| drains.share(service, node, now)).min().unwrap_or(Ramp::ALL)
+    }
+
+    /// Whether a forced drain has removed the backends of a service.
+    pub fn removes(
+        &self,
+        service: &NamespacedName,
+        cluster: &ClusterName,
+        node: Option<&ObjectName>,
+        now: i64,
+    ) -> bool {
+        self.drains_of(cluster).any(|drains| drains.removes(service, node, now))
+    }
+
+    /// What a cluster takes out of service, and what this one has decided about it.
+    pub fn drains_of(&self, cluster: &ClusterName) -> impl Iterator<Item = &Drains> {
+        self.drains.get(cluster).into_iter().chain(self.clients.peers.get(cluster))
+    }
+}
+
 /// Whether a key has a record of this module in `landbridge/local/`, where the publisher deletes unknown records.
 pub fn is_local_traffic_key(key: &str) -> bool {
     key == ClientTraffic::key().to_string() || Drains::copies().contains(key.as_bytes())
