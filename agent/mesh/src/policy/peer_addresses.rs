@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
     CLUSTER_LABEL, ClusterName, IpPrefix, LabelExpression, LabelKey, LabelOperator, Labels, LocalPod,
-    NamespacedName, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
+    NamespacedName, NumericIdentity, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
 };
 
 use super::{PolicyContext, selector};
@@ -188,7 +188,8 @@ impl PolicyContext<'_> {
         let ips = self.records.ips().iter().filter(|(ip, _)| is_single(**ip));
         let selected = ips.filter(|(_, owner)| {
             let pod = owner.pod().and_then(|pod| self.pods.get(&pod));
-            pod.zip(identities.get(&owner.identity))
+            // The record of the address may still have an earlier identity, but only a change of the pod computes the rules.
+            pod.and_then(|pod| Some((pod, identities.get(&NumericIdentity(pod.identity))?)))
                 .is_some_and(|(pod, labels)| selector::selects_pod(selector, labels, &pod.labels))
         });
         selected.map(|(ip, _)| ip.covered().network()).collect()

@@ -192,6 +192,18 @@ fn pass(mesh: &mut Mesh, actual: &mut MapContents) -> PassScope {
     pass.scope
 }
 
+/// Returns a mesh with `records` and a pod on this node, and its maps.
+fn with_cart(records: impl IntoIterator<Item = Record>) -> (Mesh, MapContents) {
+    let identities = [identity_record("a", 1, &[("app", "cart")]), identity_record("a", 2, &[])];
+    let mut mesh = mesh_with_nodes(identities.into_iter().chain([pod("shop/cart", identity("a", 1))]));
+    for record in records {
+        let _ = put(&mut mesh, &record);
+    }
+    mesh.set_endpoints(BTreeMap::from([(ip("10.1.1.9"), endpoint("shop/cart", 1))]));
+    let actual = mesh.desired();
+    (mesh, actual)
+}
+
 #[test]
 fn usual_changes_do_not_compute_everything() {
     use PassScope::{Entries, Parts};
@@ -236,6 +248,18 @@ fn the_end_of_a_drain_is_a_change_of_health_checks() {
     assert_eq!(pass(&mut mesh, &mut actual), PassScope::Parts);
 }
 
+#[test]
+fn a_pod_with_other_labels_leaves_the_rules_that_name_its_address() {
+    let address = |index| named_ip_record("a", "10.1.2.8", "", identity("a", index), "shop/db");
+    let (mut mesh, mut actual) = with_cart([allow_pods(&["app", INDEX]), indexed_pod(1), address(1)]);
+    assert_eq!(actual.ip_blocks.len(), 1);
+    for record in [indexed_pod(2), address(2)] {
+        put(&mut mesh, &record).unwrap();
+        pass(&mut mesh, &mut actual);
+    }
+    assert_eq!(actual.ip_blocks, [].into());
+}
+
 fn any_limits() -> impl Strategy<Value = MapLimits> {
     let small = (8..32_usize, 8..24_usize).prop_map(|(services, backends)| MapLimits {
         services,
@@ -254,13 +278,9 @@ proptest! {
         limits in any_limits(),
         batches in proptest::collection::vec(proptest::collection::vec(any_change(), 1..4), 1..40),
     ) {
-        let records = [identity_record("a", 1, &[("app", "cart")]), identity_record("a", 2, &[]), pod("shop/cart", identity("a", 1))];
-        let mut mesh = mesh_with_nodes(records).with_limits(limits);
-        for values in KEYS.iter().filter(|_| with_conflicts) {
-            let _ = put(&mut mesh, &values[0]);
-        }
-        mesh.set_endpoints(BTreeMap::from([(ip("10.1.1.9"), endpoint("shop/cart", 1))]));
-        let mut actual = MapContents::default();
+        let (mesh, mut actual) = with_cart(KEYS.iter().filter(|_| with_conflicts).map(|values| values[0].clone()));
+        let mut mesh = mesh.with_limits(limits);
+        mesh.recompute();
         let mut besides_maps = None;
         for (batch, step) in batches.iter().zip(1..) {
             batch.iter().for_each(|change| apply(&mut mesh, change));
