@@ -260,6 +260,20 @@ fn a_pod_with_other_labels_leaves_the_rules_that_name_its_address() {
     assert_eq!(actual.ip_blocks, [].into());
 }
 
+#[test]
+fn a_rule_for_a_service_ignores_backends_that_belong_to_others() {
+    let backends =
+        ["10.2.1.9", "10.1.2.9", "169.254.169.254", "10.96.0.30"].map(|backend| (backend, vec![HTTP]));
+    let (mut mesh, mut actual) = with_cart([
+        allow_service("one"),
+        local_service("shop/one", &service("10.96.0.20", &[])),
+        service_record("b", "shop/one", &backends),
+    ]);
+    put(&mut mesh, &local_service("shop/two", &service("10.96.0.30", &[]))).unwrap();
+    pass(&mut mesh, &mut actual);
+    assert_eq!(actual.ip_blocks.keys().map(|cidr| cidr.address).collect::<Vec<_>>(), [address("10.2.1.9")]);
+}
+
 fn any_limits() -> impl Strategy<Value = MapLimits> {
     let small = (8..32_usize, 8..24_usize).prop_map(|(services, backends)| MapLimits {
         services,

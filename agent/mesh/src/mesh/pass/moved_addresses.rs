@@ -53,7 +53,7 @@ impl Mesh {
             changes.addresses.extend(with_records);
             changes.moved.extend(cidrs);
         }
-        if !changes.moved.is_empty() && !changes.all_services {
+        if !changes.moved.is_empty() {
             self.add_services_with_moved_backends(changes);
         }
         Some(topology)
@@ -113,7 +113,11 @@ impl Mesh {
         let local = local.filter(|(_, service)| service.all_backends().any(|(ip, _)| moved.contains(*ip)));
         let remote = self.peers.values().flat_map(|peer| peer.records.services());
         let remote = remote.filter(|(_, service)| service.backends().any(|(ip, _)| moved.contains(*ip)));
-        changes.services.extend(local.map(|(name, _)| name).chain(remote.map(|(name, _)| name)).cloned());
+        changes.services.extend(local.map(|(name, _)| name.clone()));
+        for (name, _) in remote {
+            changes.policies |= self.policies.refer_to(name);
+            changes.services.insert(name.clone());
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use landbridge_bpf_maps::{
 use landbridge_kvstore_schema::{HostPort, LocalService, NamespacedName, NumericIdentity};
 
 use crate::ipcache::{self, Ipcache};
+use crate::records::RemoteService;
 use crate::topology::{MeshNode, Topology};
 use crate::{Mesh, Problem, ServiceSpec, host_ports, node_numbers, node_ports, policy};
 
@@ -114,10 +115,17 @@ impl Mesh {
     }
 
     /// Returns the addresses of a service's backends, in all clusters if it is global.
-    fn backends(&self, name: &NamespacedName, service: &LocalService) -> BTreeSet<IpAddr> {
-        let remote = self.peers.values().filter(|_| service.global);
-        let remote = remote.filter_map(|peer| peer.records.services().get(name));
-        let remote = remote.flat_map(|service| service.backends().map(|(address, _)| *address));
+    fn backends(
+        &self,
+        name: &NamespacedName,
+        service: &LocalService,
+        topology: &Topology,
+    ) -> BTreeSet<IpAddr> {
+        let remote = self.peers.iter().filter(|_| service.global).flat_map(|(cluster, peer)| {
+            let backends = peer.records.services().get(name).into_iter().flat_map(RemoteService::backends);
+            // Otherwise a peer could open the way to any address.
+            backends.map(|(address, _)| *address).filter(|address| topology.may_have(cluster, *address))
+        });
         service.all_backends().map(|(address, _)| *address).chain(remote).collect()
     }
 
@@ -141,7 +149,8 @@ impl Mesh {
         }
         self.last_pass.endpoint_problems = problems.into_iter().collect();
         let in_rules = self.services.iter().filter(|(name, _)| self.policies.refer_to(name));
-        let backends = in_rules.map(|(name, service)| (name, self.backends(name, service))).collect();
+        let backends =
+            in_rules.map(|(name, service)| (name, self.backends(name, service, topology))).collect();
         let peers = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records));
         let clusters = || std::iter::once((&self.local.cluster, &self.own)).chain(peers.clone());
         let context = policy::PolicyContext {
