@@ -152,6 +152,17 @@ fn without_masquerading_pods_pass_a_firewall_that_tracks_connections() {
 /// More half-open connections than there are ports for masquerading.
 const FLOOD: u32 = 25_000;
 
+/// Sends [`FLOOD`] packets, each from another address that does not respond.
+fn flood(host: &Host, to: SocketAddr, packet_from: impl Fn(Ipv4Addr) -> Vec<u8>) {
+    sh(host, "ip route add blackhole 198.18.0.0/15");
+    let raw =
+        host.inside(|| socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW))).unwrap().unwrap();
+    for number in 0..FLOOD {
+        let source = Ipv4Addr::from_bits(v4("198.18.0.0").to_bits() + number);
+        sendto(&raw, &packet_from(source), SendFlags::empty(), &to).unwrap();
+    }
+}
+
 #[test]
 fn a_flood_of_half_open_connections_closes_no_node_port() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
@@ -170,13 +181,7 @@ fn a_flood_of_half_open_connections_closes_no_node_port() {
     let mut exchange = || idle.write_all(b"?").and_then(|()| idle.read_exact(&mut [0; 4]));
     exchange().unwrap();
 
-    sh(&wan, "ip route add blackhole 198.18.0.0/15");
-    let raw =
-        wan.inside(|| socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW))).unwrap().unwrap();
-    for number in 0..FLOOD {
-        let source = Ipv4Addr::from_bits(v4("198.18.0.0").to_bits() + number);
-        sendto(&raw, &syn(source, node, to.port()), SendFlags::empty(), &to).unwrap();
-    }
+    flood(&wan, to, |source| syn(source, node, to.port()));
     // Half-open connections expire after 30 s, and give way long before.
     wait_until("a response after the flood", || answers(&wan, node.into()));
     exchange().unwrap();
@@ -212,13 +217,7 @@ fn a_flood_of_udp_packets_closes_no_node_port() {
     // The second request establishes the flow.
     let before = wait_until("a second response", || source(&idle));
 
-    sh(&wan, "ip route add blackhole 198.18.0.0/15");
-    let raw =
-        wan.inside(|| socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW))).unwrap().unwrap();
-    for number in 0..FLOOD {
-        let source = Ipv4Addr::from_bits(v4("198.18.0.0").to_bits() + number);
-        sendto(&raw, &datagram(source, node, to.port()), SendFlags::empty(), &to).unwrap();
-    }
+    flood(&wan, to, |source| datagram(source, node, to.port()));
     wait_until("a response to a new client", || source(&client()));
     assert_eq!(wait_until("a response to the idle client", || source(&idle)), before);
 }
