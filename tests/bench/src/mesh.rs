@@ -35,6 +35,8 @@ const OWN_QUICK: OwnSize = OwnSize { nodes: 4, namespaces: 4, services: 12, pods
 const MANY_NODES: Size = Size { clusters: 4, nodes: 250, endpoints: 0 };
 /// Changes in one measurement, and the pause after each. One change is too short for the resolution of the CPU time, 10 ms.
 const CHANGES: (usize, Duration) = (5_000, Duration::from_millis(2));
+/// Likewise for new services and nodes, which take longer.
+const RARE_CHANGES: (usize, Duration) = (50, Duration::from_millis(200));
 /// The earlier build needs seconds for each.
 const CHANGES_OF_PEER: (usize, Duration) = (5, Duration::from_secs(4));
 
@@ -57,7 +59,7 @@ pub(crate) struct Args {
 enum Case {
     /// Memory of an agent for each endpoint
     AgentMemory,
-    /// CPU time of an agent for one changed endpoint
+    /// CPU time of an agent for one changed endpoint, a new service and a new node
     AgentChange,
     /// Probes of a node among 1,000
     Probes,
@@ -136,12 +138,24 @@ impl Args {
 
     fn agent_change(&self) -> Result<Vec<Row>> {
         let (size, _) = self.sizes();
-        let times = self.both_agents(|program, is_earlier| {
-            let (changes, pause) = if is_earlier { CHANGES_OF_PEER } else { CHANGES };
-            Agent::start(program, store(size)?)?.measure_changes(size, changes, pause)
+        let (ours, peer) = self.both_agents(|program, is_earlier| {
+            let pace = |ours| if is_earlier { CHANGES_OF_PEER } else { ours };
+            let agent = Agent::start(program, store(size)?)?;
+            let meter = agent.meter()?;
+            Ok([
+                agent.measure_changes(&meter, pace(CHANGES), |change| Ok(size.changed_endpoint(change)))?,
+                agent.measure_changes(&meter, pace(RARE_CHANGES), records::new_service)?,
+                agent.measure_changes(&meter, pace(RARE_CHANGES), |change| size.new_node(change))?,
+            ])
         })?;
-        let metric = "change of one endpoint: CPU of an agent";
-        Ok(vec![self.options.row(metric, "ms", times, Goal::RatioAtMost(0.01))])
+        let row = |index: usize, metric, goal| {
+            self.options.row(metric, "ms", (ours[index], peer.map(|peer| peer[index])), goal)
+        };
+        Ok(vec![
+            row(0, "change of one endpoint: CPU of an agent", Goal::RatioAtMost(0.01)),
+            row(1, "new service: CPU of an agent", Goal::None),
+            row(2, "new node: CPU of an agent", Goal::None),
+        ])
     }
 
     fn probes(&self) -> Result<Vec<Row>> {

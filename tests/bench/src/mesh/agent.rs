@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use etcd_client::{Client, Txn, TxnOp};
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, Keyspace, LandbridgeRecord, Layout, MaxClusters, NodeReport, ObjectName, Origin,
+    ClusterId, ClusterName, Keyspace, LandbridgeRecord, MaxClusters, NodeReport, ObjectName, Origin,
 };
 use landbridge_lab::{Etcd, Host, Lab, LabName, LabSpec, PodWiring, Process};
 use tokio::runtime::{Builder, Runtime};
 
-use super::records::{OWN_CLUSTER, OWN_ID, Record, Size, node_record};
+use super::records::{OWN_CLUSTER, OWN_ID, Record, node_record};
 use crate::usage::{self, ChangeMeter};
 
 const NODE: &str = "a1";
@@ -118,15 +118,24 @@ impl Agent {
         usage::anonymous_memory_mib(self.process.id())
     }
 
-    /// Returns the CPU time for the change of one endpoint, in milliseconds. A slow agent needs a longer `pause` between
+    /// Measures the CPU time that the agent needs without changes.
+    pub(super) fn meter(&self) -> Result<ChangeMeter> {
+        ChangeMeter::new(self.process.id())
+    }
+
+    /// Returns the CPU time for one of the `changes`, in milliseconds. A slow agent needs a longer `pause` between
     /// two changes, because it would handle several together.
-    pub(super) fn measure_changes(&self, size: Size, changes: usize, pause: Duration) -> Result<f64> {
-        ChangeMeter::new(self.process.id())?.measure(changes, || {
+    pub(super) fn measure_changes(
+        &self,
+        meter: &ChangeMeter,
+        (changes, pause): (usize, Duration),
+        record: impl Fn(usize) -> Result<Record>,
+    ) -> Result<f64> {
+        let records: Vec<Record> = (0..changes).map(record).collect::<Result<_>>()?;
+        meter.measure(changes, || {
             self.store.run(async |client| {
-                let clusters: Vec<u8> = size.numbers().collect();
-                for change in 0..changes {
-                    let (cluster, index) = (clusters[change % clusters.len()], change * 7 % size.endpoints);
-                    write(client, vec![size.endpoint(cluster, index, change + 1, Layout::Cache)]).await?;
+                for record in records {
+                    write(client, vec![record]).await?;
                     tokio::time::sleep(pause).await;
                 }
                 Ok(())

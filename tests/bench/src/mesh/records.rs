@@ -3,10 +3,12 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 
+use anyhow::Result;
 use landbridge_kvstore_schema::{
     AddressType, Backend, Capabilities, ClusterConfig, ClusterId, ClusterName, ClusterService, Identity,
-    IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, Layout, MaxClusters, NamespacedName, Node,
-    NodeAddress, NumericIdentity, ObjectName, Origin, Protocol, ServicePort, cluster_config_key,
+    IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, LandbridgeRecord, Layout, LocalPort, LocalService,
+    MaxClusters, NamespacedName, Node, NodeAddress, NumericIdentity, ObjectName, Origin, Protocol,
+    ServicePort, cluster_config_key,
 };
 
 /// The cluster of the agent. It has the last ID.
@@ -41,18 +43,15 @@ impl Size {
     /// The records of cluster `number`.
     pub(super) fn records_of(self, number: u8, layout: Layout) -> Vec<Record> {
         let name = name_of(number);
-        let id = ClusterId::new(number.into(), MaxClusters::Of255).expect("the ID is valid");
-        let origin = Origin { keyspace: Keyspace { layout, cluster: name.clone() }, cluster_id: id };
+        let origin = origin_of(number, layout);
+        let id = origin.cluster_id;
         let cached = layout == Layout::Cache;
         let capabilities = Capabilities { synced_canaries: true, cached, ..Capabilities::default() };
         let mut records = vec![(cluster_config_key(&name), ClusterConfig { id, capabilities }.encode())];
         for kind in [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services] {
             records.push((origin.keyspace.canary(kind), b"2026-10-01T08:00:00Z".to_vec()));
         }
-        for node in 1..=self.nodes {
-            let underlay = IpAddr::from([172, 20, number, node]);
-            records.push(node_record(&origin, &format!("n{node}"), underlay, [10, number, node, 0]));
-        }
+        records.extend((1..=self.nodes).map(|node| node_of(&origin, number, node)));
         for service in 0..self.endpoints / ENDPOINTS_PER_SERVICE {
             records.extend(self.service(&origin, number, service));
         }
@@ -102,6 +101,23 @@ impl Size {
         (Keyspace { layout, cluster: name_of(number) }.key(&pair.record_name()), pair.encode())
     }
 
+    /// The copy of an endpoint with another identity. The clusters take turns.
+    pub(super) fn changed_endpoint(self, change: usize) -> Record {
+        self.endpoint(self.cluster_of(change), change * 7 % self.endpoints, change + 1, Layout::Cache)
+    }
+
+    /// The copy of a further node. The clusters take turns.
+    pub(super) fn new_node(self, change: usize) -> Result<Record> {
+        let node = usize::from(self.nodes) + 1 + change / usize::from(self.clusters);
+        let number = self.cluster_of(change);
+        Ok(node_of(&origin_of(number, Layout::Cache), number, node.try_into()?))
+    }
+
+    fn cluster_of(self, change: usize) -> u8 {
+        let numbers: Vec<u8> = self.numbers().collect();
+        numbers[change % numbers.len()]
+    }
+
     /// The address of a pod, and the number of its node.
     fn address(self, number: u8, index: usize) -> (Ipv4Addr, u8) {
         let (place, node) = (index / usize::from(self.nodes), index % usize::from(self.nodes));
@@ -109,6 +125,28 @@ impl Size {
         let node = byte(node) + 1;
         (Ipv4Addr::new(10, number, node, byte(place) + 3), node)
     }
+}
+
+/// A further service of the agent's cluster.
+pub(super) fn new_service(change: usize) -> Result<Record> {
+    let port =
+        LocalPort { name: String::new(), protocol: Protocol::Tcp, port: NonZeroU16::MIN, node_port: None };
+    let address = IpAddr::from([10, 96, 1, change.try_into()?]);
+    let service = LocalService { addresses: vec![address], ports: vec![port], ..LocalService::default() };
+    Ok((
+        LocalService::key(&NamespacedName::new("shop", &format!("new-{change}"))?).to_string(),
+        service.encode(),
+    ))
+}
+
+fn origin_of(number: u8, layout: Layout) -> Origin {
+    let cluster_id = ClusterId::new(number.into(), MaxClusters::Of255).expect("the ID is valid");
+    Origin { keyspace: Keyspace { layout, cluster: name_of(number) }, cluster_id }
+}
+
+/// The record of a node of cluster `number`.
+fn node_of(origin: &Origin, number: u8, node: u8) -> Record {
+    node_record(origin, &format!("n{node}"), IpAddr::from([172, 20, number, node]), [10, number, node, 0])
 }
 
 pub(super) fn name_of(cluster: u8) -> ClusterName {
