@@ -63,6 +63,12 @@ impl Call {
     fn end(&self) -> Duration {
         self.start + self.duration
     }
+
+    /// The time that decides about the phase of the call: its start. But a call that is open when the fault begins may be
+    /// hit by it, and counts from then.
+    pub(crate) fn counts_at(&self, phases: Phases) -> Duration {
+        phases.fault_on.filter(|on| (self.start..self.end()).contains(on)).unwrap_or(self.start)
+    }
 }
 
 /// When the fault was injected and removed, since the start of the drill.
@@ -221,7 +227,7 @@ pub(crate) fn measure(calls: &[Call], phases: Phases, target: Option<&str>) -> M
         name,
         start_millis: millis(start),
         end_millis: millis(end),
-        summary: Summary::of(started_in(calls, start, end)),
+        summary: Summary::of(counted_in(calls, phases, start, end)),
     };
     Measurement {
         phases: spans.into_iter().filter(|(_, start, end)| start < end).map(phase).collect(),
@@ -234,7 +240,7 @@ pub(crate) fn measure(calls: &[Call], phases: Phases, target: Option<&str>) -> M
 pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Times {
     let Some(on) = phases.fault_on else { return Times::default() };
     let off = phases.fault_off.unwrap_or(phases.end);
-    let during = || started_in(calls, on, off);
+    let during = || counted_in(calls, phases, on, off);
     let failing: BTreeSet<&str> = match target {
         Some(_) => BTreeSet::new(),
         None => during().filter(|call| call.error.is_some()).map(|call| &*call.backend).collect(),
@@ -243,7 +249,7 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
         Some(cluster) => *call.cluster == *cluster,
         None => !call.backend.is_empty() && failing.contains(&&*call.backend),
     };
-    let had_traffic = started_in(calls, Duration::ZERO, on).any(|call| is_affected(&call));
+    let had_traffic = counted_in(calls, phases, Duration::ZERO, on).any(|call| is_affected(&call));
     let last_affected = during().filter(is_affected).map(|call| call.start).max();
     let detect = match last_affected {
         Some(last) => (off.saturating_sub(last) >= MOVED).then(|| last.saturating_sub(on)),
@@ -255,7 +261,7 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
         None => Some(Duration::ZERO),
     };
     let after = phases.fault_off.filter(|_| detect.is_some()).and_then(|off| {
-        let again = started_in(calls, off, Duration::MAX).filter(is_affected);
+        let again = counted_in(calls, phases, off, Duration::MAX).filter(is_affected);
         again.filter(|call| call.error.is_none()).map(|call| call.start.saturating_sub(off)).min()
     });
     Times {
@@ -265,8 +271,8 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
     }
 }
 
-fn started_in(calls: &[Call], start: Duration, end: Duration) -> impl Iterator<Item = &Call> {
-    calls.iter().filter(move |call| (start..end).contains(&call.start))
+fn counted_in(calls: &[Call], phases: Phases, start: Duration, end: Duration) -> impl Iterator<Item = &Call> {
+    calls.iter().filter(move |call| (start..end).contains(&call.counts_at(phases)))
 }
 
 fn curve(calls: &[Call], end: Duration) -> Vec<Point> {
@@ -358,6 +364,14 @@ pub(crate) mod tests {
         assert_eq!(measured.curve.len(), 60);
         // Without the name of the cluster, the backends that fail are the target.
         assert_eq!(times(&killed(), phases(10_000, 20_000, 30_000), None), measured.times);
+    }
+
+    #[test]
+    fn a_call_that_is_open_when_the_fault_begins_belongs_to_it() {
+        let calls = [400, 990].map(|start| call(start, 500, Some(Cause::Timeout), "b"));
+        let measured = measure(&calls, phases(1000, 5000, 6000), Some("b"));
+        assert_eq!(measured.phases.iter().map(|phase| phase.summary.errors).collect::<Vec<_>>(), [1, 1, 0]);
+        assert_eq!(measured.times.recover_millis, Some(490));
     }
 
     #[test]

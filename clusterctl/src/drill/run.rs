@@ -444,7 +444,8 @@ impl Running {
                 },
             };
             let from = self.phases.fault_on.unwrap_or_default();
-            let new = self.load.calls.iter().rev().take(count).filter(|call| call.start >= from);
+            let new =
+                self.load.calls.iter().rev().take(count).filter(|call| call.counts_at(self.phases) >= from);
             let failed = new.filter(|call| call.error.is_some()).count();
             self.errors = self.errors.saturating_add(u32::try_from(failed).unwrap_or(u32::MAX));
             if !self.keep_going && !self.budget.allows(self.errors) {
