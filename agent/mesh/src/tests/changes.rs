@@ -297,7 +297,9 @@ proptest! {
         mesh.recompute();
         let mut besides_maps = None;
         for (batch, step) in batches.iter().zip(1..) {
-            batch.iter().for_each(|change| apply(&mut mesh, change));
+            for change in batch {
+                apply(&mut mesh, change);
+            }
             mesh.set_time(step * 10_000);
             // The audit of the agent.
             if step % 4 == 0 && mesh.has_old_problems() {

@@ -157,7 +157,7 @@ proptest! {
         let mut mesh = mesh_of(&before, &policies);
         let mut content = MapContents::default();
         let write = |mesh: &mut Mesh, content: &mut MapContents| {
-            mesh.pass(&content).writes.iter().for_each(|write| content.apply(write));
+            mesh.pass(content).writes.iter().for_each(|write| content.apply(write));
         };
         write(&mut mesh, &mut content);
         for (index, pod) in pods.iter().enumerate() {
