@@ -84,6 +84,10 @@ impl Args {
     pub(crate) fn measure(self) -> Result<Report> {
         let scale = Scale { repeats: self.repeats, time: Duration::from_millis(self.milliseconds) };
         let is_wanted = |case| self.cases.is_empty() || self.cases.contains(&case);
+        // A missing program is an error before the measurements, not after them.
+        let filters = (is_wanted(Case::Services) && !self.alone).then(packet_filters).transpose()?;
+        let peers = [Some("plain routing"), filters.as_deref(), Some("for policies, commit d205b9f")];
+        let peer = peers.into_iter().flatten().collect::<Vec<_>>().join("; ");
         let mut rows = Vec::new();
         if is_wanted(Case::Services) {
             for count in &self.services {
@@ -102,7 +106,7 @@ impl Args {
             let size = if self.quick { policies::Size::QUICK } else { policies::Size::FULL };
             rows.extend(policies::rows(scale, size, &ours, self.peer.as_deref())?);
         }
-        let report = Report { bench: "datapath", peer: peers()?, command: self.command(), rows };
+        let report = Report { bench: "datapath", peer, command: self.command(), rows };
         if self.write {
             crate::report::write_section("datapath", &report)?;
         }
@@ -134,7 +138,8 @@ impl Args {
     }
 }
 
-fn peers() -> Result<String> {
+/// The versions of iptables and nftables.
+fn packet_filters() -> Result<String> {
     let version = |program: &str| {
         let output = Command::new(program).arg("--version").output();
         let output =
@@ -143,7 +148,7 @@ fn peers() -> Result<String> {
     };
     let versions: Result<Vec<String>> =
         ["iptables-legacy", "iptables-nft", "nft"].map(version).into_iter().collect();
-    Ok(format!("plain routing; {}; for policies, commit d205b9f", versions?.join(", ")))
+    Ok(versions?.join(", "))
 }
 
 pub(crate) fn median(mut figures: Vec<f64>) -> f64 {
