@@ -25,7 +25,7 @@ pub(crate) struct ServicesInMaps {
     holders: BTreeMap<Address, NamespacedName>,
     /// What is left in the maps. `None` if a service had no room: it may have some after a change of another one.
     room: Option<MapLimits>,
-    /// Services whose preferred clusters do not get all connections.
+    /// Services that fail over: some of their connections go to other clusters than the preferred ones.
     pub(crate) failovers: BTreeMap<NamespacedName, FailoverReport>,
     /// Global services that refuse connections, because no cluster has a backend.
     pub(crate) without_backends: BTreeSet<NamespacedName>,

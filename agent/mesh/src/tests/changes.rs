@@ -85,7 +85,7 @@ fn allow_cidr(range: &str) -> Record {
     policy("shop/cidr", &Policy { egress: Some(vec![rule]), ..Policy::default() })
 }
 
-/// Values of keys whose changes affect each other.
+/// Records that depend on each other. Each list has the possible values of one key.
 static RELATED: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
     let services = |name| {
         let all = [
