@@ -16,10 +16,11 @@ const SERVER: &str = "127.0.0.1:4245";
 
 /// Whether the command line has printed a placeholder for a missing field.
 ///
-/// As with Cilium, a dropped packet may be a request or a reply, which is printed as `<>`. Nodes drop the probes of nodes
-/// that they do not know yet.
+/// Any output may have drops, because nodes drop the probes of nodes that they do not know yet. Their reason is
+/// `UNKNOWN_SENDER`. As with Cilium, a dropped packet may be a request or a reply, which is printed as `<>`.
 pub(crate) fn has_gaps(output: &str) -> bool {
     let lacks_direction = |line: &str| line.contains("<>") && !line.contains("DROPPED");
+    let output = output.replace("UNKNOWN_SENDER", "");
     output.lines().any(lacks_direction)
         || ["N/A", "UNKNOWN", "Success"].iter().any(|gap| output.contains(gap))
 }
