@@ -187,14 +187,14 @@ impl HealthProber {
 
     /// Publishes a changed reachability at once, and round-trip times at intervals.
     fn publish(&mut self) {
-        let reachability = self.prober.reachability();
         let settled = self.has_targets && self.prober.is_settled();
         let is_due = self.published_at.is_none_or(|at| at.elapsed() >= PATHS_INTERVAL);
         let before = self.health.borrow();
-        let changed = before.reachability != reachability || before.settled != settled;
+        let changed = !self.prober.has_reachability(&before.reachability) || before.settled != settled;
         if !changed && !is_due {
             return;
         }
+        let reachability = self.prober.reachability();
         log_changes(&before.reachability, &reachability);
         drop(before);
         self.published_at = Some(Instant::now());

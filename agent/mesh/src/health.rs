@@ -256,12 +256,15 @@ impl Prober {
     }
 
     pub fn reachability(&self) -> Reachability {
-        let unreachable = || self.targets.iter().filter(|(_, target)| !target.is_reachable());
-        let lost = unreachable().filter(|(_, target)| target.is_lost());
         Reachability {
-            unreachable: unreachable().map(|(node, _)| node.clone()).collect(),
-            lost: lost.map(|(node, _)| node.clone()).collect(),
+            unreachable: self.unreachable().cloned().collect(),
+            lost: self.lost().cloned().collect(),
         }
+    }
+
+    /// Whether [`reachability`](Self::reachability) would return `known`. It copies no names.
+    pub fn has_reachability(&self, known: &Reachability) -> bool {
+        self.unreachable().eq(&known.unreachable) && self.lost().eq(&known.lost)
     }
 
     /// Health of the paths to all targets.
@@ -273,6 +276,15 @@ impl Prober {
     #[cfg(test)]
     pub(crate) fn postpone_sweep(&mut self) {
         self.sweep.iter_mut().for_each(|(_, due)| *due += Duration::from_hours(1));
+    }
+
+    fn unreachable(&self) -> impl Iterator<Item = &NodeRef> {
+        self.targets.iter().filter(|(_, target)| !target.is_reachable()).map(|(node, _)| node)
+    }
+
+    fn lost(&self) -> impl Iterator<Item = &NodeRef> {
+        let lost = self.targets.iter().filter(|(_, target)| !target.is_reachable() && target.is_lost());
+        lost.map(|(node, _)| node)
     }
 
     fn assign_roles(&mut self, now: Instant) {
