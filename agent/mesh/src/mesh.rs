@@ -242,7 +242,7 @@ impl Mesh {
     }
 
     pub fn set_reachability(&mut self, reachability: &Reachability) {
-        self.note_all_services();
+        self.note_reachability(reachability);
         self.reachability.clone_from(reachability);
     }
 

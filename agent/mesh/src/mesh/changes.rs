@@ -8,7 +8,8 @@
 //! | identity that no rule of this node selects, and no pod of this node has | nothing |
 //! | other identity, policy, or pod of this node | the rules of this node |
 //! | other node | the nodes, its pods, the services with backends there, and the rules of this node |
-//! | other service, host port, shares of traffic, reachable nodes | all services |
+//! | reachable nodes of another cluster | the services that it exports |
+//! | other service, host port, shares of traffic, reachable nodes of this cluster | all services |
 //! | this node, configuration of a cluster, service CIDRs, record about a range of addresses | everything |
 //!
 //! While there is a record about a range of addresses, each change of a node or cluster IP computes everything, too.
@@ -21,6 +22,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::Mesh;
+use crate::Reachability;
 use crate::ipcache::{is_single, node_of};
 
 /// What has changed since the last pass.
@@ -76,10 +78,14 @@ impl Mesh {
         }
     }
 
-    pub(super) const fn note_all_services(&mut self) {
-        if let Some(changes) = &mut self.changes {
-            changes.all_services = true;
-        }
+    /// Records the services whose backends may be on a node that becomes reachable or unreachable.
+    pub(super) fn note_reachability(&mut self, next: &Reachability) {
+        let Some(changes) = &mut self.changes else { return };
+        let nodes = self.reachability.unreachable.symmetric_difference(&next.unreachable);
+        let clusters: BTreeSet<&ClusterName> = nodes.map(|node| &node.cluster).collect();
+        changes.all_services |= clusters.contains(&self.local.cluster);
+        let peers = clusters.into_iter().filter_map(|cluster| self.peers.get(cluster));
+        changes.services.extend(peers.flat_map(|peer| peer.records.services().keys().cloned()));
     }
 
     /// Records a change of a record of `cluster`. `before` is [`Mesh::backend_node`] before the change.

@@ -219,6 +219,8 @@ fn usual_changes_do_not_compute_everything() {
         (Change::Put(cart("10.96.0.10", &["10.1.2.9"])), Entries),
         (Change::Put(cart("10.96.0.11", &["10.1.1.8", "10.1.2.9"])), Entries),
         (Change::Unreachable(vec![("a", "a2")]), Parts),
+        (Change::Put(service_record("b", "shop/cart", &[("10.2.1.9", vec![HTTP])])), Entries),
+        (Change::Unreachable(vec![("a", "a2"), ("b", "b1")]), Entries),
         (Change::Delete(cart("10.96.0.11", &[]).0), Entries),
         (Change::Put(local_service("shop/web", &with_node_port(service("10.96.0.12", &[])))), Parts),
         (Change::Pods(vec![("10.1.1.9", "shop/cart")]), Parts),
