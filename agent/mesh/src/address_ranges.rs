@@ -26,6 +26,10 @@ impl Range {
         Self { first, last: first | 1_u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1) }
     }
 
+    pub(crate) const fn overlaps(self, other: Self) -> bool {
+        self.first <= other.last && other.first <= self.last
+    }
+
     /// Whether the range has special-purpose addresses, which cannot belong to a cluster.
     ///
     /// These are `0.0.0.0/8`, loopback, link-local, multicast, and all above multicast (RFC 6890).
@@ -42,8 +46,8 @@ impl Range {
             v6(0xfe80, 0xfebf),
             v6(0xff00, 0xffff),
         ]
-        .iter()
-        .any(|(first, last)| self.first <= *last && *first <= self.last)
+        .into_iter()
+        .any(|(first, last)| self.overlaps(Self { first, last }))
     }
 
     /// The address at `offset` from the first one; `None` if the range is too short.

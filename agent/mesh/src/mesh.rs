@@ -8,6 +8,7 @@ mod pass;
 mod service_address;
 mod trace;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
@@ -335,8 +336,7 @@ impl Mesh {
     /// All other nodes: first those of this cluster, then those of other clusters by name. Omits ignored
     /// nodes.
     pub fn remote_nodes(&self) -> Vec<MeshNode> {
-        let topology = self.topology();
-        topology.nodes().iter().filter(|node| !self.local.is_this_node(&node.name)).cloned().collect()
+        self.other_nodes(&self.current_topology()).cloned().collect()
     }
 
     /// Numbers of the [lost](Reachability::lost) nodes.
@@ -356,7 +356,7 @@ impl Mesh {
 
     /// All services of this cluster, with their number of backends in each cluster.
     pub fn services(&self) -> Vec<ServiceSummary> {
-        let topology = self.topology();
+        let topology = self.current_topology();
         let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
         let services = self.service_parts(&topology, &remote);
         self.services.iter().map(|(name, service)| services.summary(name, service)).collect()
@@ -385,6 +385,18 @@ impl Mesh {
     fn clusters(&self) -> impl Iterator<Item = (&ClusterName, &Records)> {
         let peers = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records));
         std::iter::once((&self.local.cluster, &self.own)).chain(peers)
+    }
+
+    /// The topology of the last pass, or a new one if it may have changed since.
+    fn current_topology(&self) -> Cow<'_, Topology> {
+        let is_same =
+            self.changes.as_ref().is_some_and(|changes| !changes.nodes && changes.redefined.is_empty());
+        let last = self.last_topology.as_ref().filter(|_| is_same);
+        last.map_or_else(|| Cow::Owned(self.topology()), Cow::Borrowed)
+    }
+
+    fn other_nodes<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = &'a MeshNode> {
+        topology.nodes().iter().filter(|node| !self.local.is_this_node(&node.name))
     }
 
     fn topology(&self) -> Topology {

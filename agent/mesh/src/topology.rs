@@ -13,7 +13,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
-use landbridge_kvstore_schema::{AddressType, ClusterId, ClusterName, IpPrefix, Node, ObjectName};
+use landbridge_kvstore_schema::{
+    AddressType, ClusterId, ClusterName, IpOrPrefix, IpPrefix, Node, ObjectName,
+};
 
 use crate::Problem;
 use crate::address_ranges::{Range, Ranges};
@@ -105,11 +107,19 @@ impl MeshNode {
         self.overlay_addresses().chain(self.underlay_addresses()).any(|own| own == ip)
     }
 
-    /// Pod CIDRs and underlay addresses of the node, with their text.
-    pub(crate) fn claims(&self) -> impl Iterator<Item = (Range, String)> {
-        let cidrs = self.pod_cidrs.iter().map(|cidr| (Range::prefix(*cidr), cidr.to_string()));
-        cidrs.chain(self.underlay_addresses().map(|ip| (Range::address(ip), ip.to_string())))
+    /// Pod CIDRs and underlay addresses of the node.
+    pub(crate) fn claims(&self) -> impl Iterator<Item = IpOrPrefix> {
+        let cidrs = self.pod_cidrs.iter().copied().map(IpOrPrefix::prefix);
+        cidrs.chain(self.underlay_addresses().map(IpOrPrefix::address))
     }
+}
+
+fn ranges_of(addresses: impl Iterator<Item = IpAddr>) -> Ranges<()> {
+    let mut ranges = Ranges::default();
+    for address in addresses {
+        ranges.insert_if_free(Range::address(address), ());
+    }
+    ranges
 }
 
 /// Whether other machines can send packets to `ip`.
@@ -175,15 +185,12 @@ impl Topology {
     ) -> Self {
         let mut topology = Self {
             local: local.clone(),
-            services: Ranges::default(),
+            services: ranges_of(services),
             nodes: Vec::new(),
             ranges: Ranges::default(),
             by_underlay: BTreeMap::new(),
             problems: Vec::new(),
         };
-        for address in services {
-            topology.services.insert_if_free(Range::address(address), ());
-        }
         for (cluster, cluster_id, node) in nodes {
             if let Some(node) = MeshNode::new(cluster, cluster_id, node) {
                 topology.insert(node);
@@ -195,6 +202,18 @@ impl Topology {
         topology
     }
 
+    /// Whether other nodes may be accepted if a service gets or loses an address in `cidr`.
+    pub(crate) fn depends_on_services_in(&self, cidr: IpPrefix) -> bool {
+        let mut claims = self.nodes.iter().flat_map(MeshNode::claims);
+        let range = Range::prefix(cidr);
+        !self.problems.is_empty() || claims.any(|claim| Range::prefix(claim.covered()).overlaps(range))
+    }
+
+    /// Replaces the addresses of services. No node may [depend](Self::depends_on_services_in) on the changed ones.
+    pub(crate) fn set_services(&mut self, services: impl Iterator<Item = IpAddr>) {
+        self.services = ranges_of(services);
+    }
+
     /// Lets tunnels to all nodes end at an IPv6 address, if they have one.
     pub(crate) fn prefer_ipv6(&mut self) {
         for node in &mut self.nodes {
@@ -203,16 +222,18 @@ impl Topology {
     }
 
     fn insert(&mut self, node: MeshNode) {
-        let taken =
-            node.claims().find_map(|(range, text)| Some((text, self.owner(&node.name.cluster, range)?)));
+        let taken = node.claims().find_map(|claim| {
+            let owner = self.owner(&node.name.cluster, Range::prefix(claim.covered()))?;
+            Some((claim.to_string(), owner))
+        });
         if let Some((address, owner)) = taken {
             self.problems.push(Problem::NodeClaim { node: node.name, address, owner });
             return;
         }
         let index = self.nodes.len();
-        for (range, _) in node.claims() {
+        for claim in node.claims() {
             // A record may have an address twice, or an underlay address within a pod CIDR.
-            self.ranges.insert_if_free(range, index);
+            self.ranges.insert_if_free(Range::prefix(claim.covered()), index);
         }
         let by_underlay = self.by_underlay.entry(node.name.cluster.clone()).or_default();
         by_underlay.extend(node.underlay_addresses().map(|ip| (ip, index)));

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
-    Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, KeyError, Keyspace, Kind,
-    LandbridgeKey, LandbridgeRecord, Layout, LocalPod, NamespacedName, NumericIdentity, RecordName,
+    Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, IpOrPrefix, KeyError, Keyspace,
+    Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, NamespacedName, NumericIdentity, RecordName,
     ServiceCidrs, cluster_of_config_key,
 };
 
@@ -270,8 +270,8 @@ impl Mesh {
             let nodes = self.own.nodes().values().map(|node| (&self.local.cluster, self.local.id, node));
             Topology::new(&self.local.cluster, self.service_addresses(), nodes)
         });
-        let claims: Vec<(Range, String)> = match (name, self.peers.get(cluster)) {
-            (RecordName::Ip(ip), _) => vec![(Range::prefix(ip.covered()), ip.to_string())],
+        let claims: Vec<IpOrPrefix> = match (name, self.peers.get(cluster)) {
+            (RecordName::Ip(ip), _) => vec![*ip],
             (RecordName::Node(node), Some(Peer { records, .. })) => records
                 .id()
                 .zip(records.nodes().get(node))
@@ -281,16 +281,15 @@ impl Mesh {
             (RecordName::Service(service), Some(Peer { records, .. })) => records
                 .services()
                 .get(service)
-                .map(|service| {
-                    service.backends().map(|(ip, _)| (Range::address(*ip), ip.to_string())).collect()
-                })
+                .map(|service| service.backends().map(|(ip, _)| IpOrPrefix::address(*ip)).collect())
                 .unwrap_or_default(),
             _ => Vec::new(),
         };
-        let taken = claims.into_iter().find_map(|(range, address)| match own.claim(cluster, range) {
-            Claim::Foreign(owner) => Some((address, owner)),
-            Claim::Own(_) | Claim::Free => None,
-        });
+        let taken =
+            claims.into_iter().find_map(|claim| match own.claim(cluster, Range::prefix(claim.covered())) {
+                Claim::Foreign(owner) => Some((claim.to_string(), owner)),
+                Claim::Own(_) | Claim::Free => None,
+            });
         self.own_topology = Some(own);
         taken
             .map_or(Ok(()), |(address, owner)| Err(ApplyError::Claim { key: key.to_owned(), address, owner }))

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | address of a pod on another node | its entry in the ipcache |
 //! | backends of a service, or their shares in a slow start | its frontends |
-//! | service with cluster IPs only | its frontends, and which nodes are accepted |
+//! | service with cluster IPs only | its frontends; the nodes, if one has its address or is ignored |
 //! | identity that no rule of this node selects, and no pod of this node has | nothing |
 //! | other identity, policy, or pod of this node | the rules of this node |
 //! | other node | the nodes, its pods, the services with backends there, and the rules of this node |

@@ -56,7 +56,7 @@ impl Mesh {
                 if self.local.is_this_node(&name) {
                     return Ok(BTreeSet::new());
                 }
-                let topology = self.topology();
+                let topology = self.current_topology();
                 let found = topology.nodes().iter().find(|node| node.name == name);
                 let found = found.ok_or(UnknownPart::Node(name))?;
                 Ok([FaultTarget::node(node_numbers::entry(found).underlay)].into())

@@ -180,9 +180,11 @@ fn apply(mesh: &mut Mesh, change: &Change) {
 fn pass(mesh: &mut Mesh, actual: &mut MapContents) -> PassScope {
     let mut new = mesh.clone();
     let expected = new.desired();
+    assert_eq!(mesh.remote_nodes(), new.remote_nodes());
     let pass = mesh.pass(actual);
     assert_eq!(pass.writes, expected.writes(actual, true));
     pass.writes.iter().for_each(|write| actual.apply(write));
+    assert_eq!(mesh.remote_nodes(), new.remote_nodes());
     assert_eq!(mesh.failovers(), new.failovers());
     assert_eq!(mesh.services_without_backends(), new.services_without_backends());
     assert_eq!(mesh.slow_starts(), new.slow_starts());

@@ -31,10 +31,14 @@ impl Mesh {
             if self.last_pass.has_cidr_records {
                 return None;
             }
-            let before = std::mem::replace(&mut topology, self.topology());
             let mut cidrs = cluster_ips;
-            if before.nodes() != topology.nodes() {
-                cidrs.extend(self.follow_nodes([&before, &topology], changes, actual, difference));
+            if changes.nodes || cidrs.iter().any(|cidr| topology.depends_on_services_in(*cidr)) {
+                let before = std::mem::replace(&mut topology, self.topology());
+                if before.nodes() != topology.nodes() {
+                    cidrs.extend(self.follow_nodes([&before, &topology], changes, actual, difference));
+                }
+            } else {
+                topology.set_services(self.service_addresses());
             }
             // Each address is looked up in all clusters. For many, one pass over all records is faster.
             let limit = (actual.ipcache.len() / (1 + self.peers.len())).max(MIN_ADDRESS_LIMIT);

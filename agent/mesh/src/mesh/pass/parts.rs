@@ -15,10 +15,6 @@ use crate::topology::{MeshNode, Topology};
 use crate::{Mesh, Problem, ServiceSpec, host_ports, node_numbers, node_ports, policy};
 
 impl Mesh {
-    fn other_nodes<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = &'a MeshNode> {
-        topology.nodes().iter().filter(|node| !self.local.is_this_node(&node.name))
-    }
-
     fn numbered_nodes<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = (NodeNumber, &'a MeshNode)> {
         self.other_nodes(topology).filter_map(|node| Some((self.numbers.get(&node.name)?, node)))
     }
