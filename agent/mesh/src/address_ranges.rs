@@ -26,6 +26,12 @@ impl Range {
         Self { first, last: first | 1_u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1) }
     }
 
+    /// The /16 of an IPv4 address, or the /64 of an IPv6 address.
+    pub(crate) fn block(address: IpAddr) -> Self {
+        let host = if address.to_canonical().is_ipv4() { u16::MAX.into() } else { u128::from(u64::MAX) };
+        Self { first: bits(address) & !host, last: bits(address) | host }
+    }
+
     pub(crate) const fn overlaps(self, other: Self) -> bool {
         self.first <= other.last && other.first <= self.last
     }

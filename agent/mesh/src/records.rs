@@ -11,6 +11,7 @@
 
 mod remote_service;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use landbridge_kvstore_schema::{
 };
 
 pub(crate) use self::remote_service::RemoteService;
+use crate::address_ranges::{Range, Ranges};
 
 /// The records of one cluster. They are decoded once the ID of the cluster is known.
 #[derive(Clone, Debug)]
@@ -34,6 +36,8 @@ pub(crate) struct Records {
     /// The last details of each identity.
     details: BTreeMap<NumericIdentity, Arc<PodDetails>>,
     services: BTreeMap<NamespacedName, RemoteService>,
+    /// Number of backends in each [block](Range::block) of addresses.
+    backend_blocks: BTreeMap<Range, usize>,
     /// Values that are not decoded: with an error if they were rejected, without one while the cluster ID is
     /// unknown.
     undecoded: BTreeMap<RecordName, (Vec<u8>, Option<RecordError>)>,
@@ -69,6 +73,7 @@ impl Records {
             ips: BTreeMap::new(),
             details: BTreeMap::new(),
             services: BTreeMap::new(),
+            backend_blocks: BTreeMap::new(),
             undecoded: BTreeMap::new(),
             synced: BTreeSet::new(),
         }
@@ -98,6 +103,17 @@ impl Records {
 
     pub(crate) const fn services(&self) -> &BTreeMap<NamespacedName, RemoteService> {
         &self.services
+    }
+
+    /// The services with a backend in `ranges`. It looks at backends only if one is near them.
+    pub(crate) fn services_with_backends_in(
+        &self,
+        ranges: &Ranges<()>,
+    ) -> impl Iterator<Item = &NamespacedName> {
+        let is_near = self.backend_blocks.keys().any(|block| ranges.overlapping(*block).next().is_some());
+        let services = is_near.then_some(&self.services).into_iter().flatten();
+        let found = services.filter(|(_, service)| service.backends().any(|(ip, _)| ranges.contains(*ip)));
+        found.map(|(name, _)| name)
     }
 
     /// Errors of the rejected records.
@@ -175,8 +191,11 @@ impl Records {
                 self.ips.insert(*ip, owner);
             }
             RecordName::Service(service) => {
-                let decoded = ClusterService::decode(origin, service, value)?;
-                self.services.insert(service.clone(), decoded.into());
+                let decoded = RemoteService::from(ClusterService::decode(origin, service, value)?);
+                for (address, _) in decoded.backends() {
+                    *self.backend_blocks.entry(Range::block(*address)).or_default() += 1;
+                }
+                self.services.insert(service.clone(), decoded);
             }
             // Endpoint slices have no more information than services, and agents do not use exports.
             RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) => {}
@@ -203,8 +222,19 @@ impl Records {
                 self.details.remove(number);
             }
             RecordName::Ip(ip) => drop(self.ips.remove(ip)),
-            RecordName::Service(service) => drop(self.services.remove(service)),
+            RecordName::Service(service) => self.remove_service(service),
             RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) => {}
+        }
+    }
+
+    fn remove_service(&mut self, name: &NamespacedName) {
+        for (address, _) in self.services.remove(name).iter().flat_map(RemoteService::backends) {
+            if let Entry::Occupied(mut count) = self.backend_blocks.entry(Range::block(*address)) {
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                }
+            }
         }
     }
 
@@ -228,6 +258,7 @@ impl Records {
         self.details.clear();
         let ips = std::mem::take(&mut self.ips).into_iter();
         values.extend(ips.map(|(ip, owner)| (RecordName::Ip(ip), owner.pair(ip).encode())));
+        self.backend_blocks.clear();
         let services = std::mem::take(&mut self.services).into_iter();
         let services = services.map(|(name, service)| service.record(name));
         values.extend(services.map(|service| (service.record_name(), service.encode(&origin))));

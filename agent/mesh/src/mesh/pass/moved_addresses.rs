@@ -115,10 +115,9 @@ impl Mesh {
         let moved = ranges_of(&changes.moved);
         let local = self.services.iter();
         let local = local.filter(|(_, service)| service.all_backends().any(|(ip, _)| moved.contains(*ip)));
-        let remote = self.peers.values().flat_map(|peer| peer.records.services());
-        let remote = remote.filter(|(_, service)| service.backends().any(|(ip, _)| moved.contains(*ip)));
+        let remote = self.peers.values().flat_map(|peer| peer.records.services_with_backends_in(&moved));
         changes.services.extend(local.map(|(name, _)| name.clone()));
-        for (name, _) in remote {
+        for name in remote {
             changes.policies |= self.policies.refer_to(name);
             changes.services.insert(name.clone());
         }
