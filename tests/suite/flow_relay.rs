@@ -107,6 +107,7 @@ fn hubble_reads_the_flows_of_all_nodes_from_the_apiserver() {
     assert!(status.contains("b/b2"), "{status}");
     let (is_success, flows) = remote.run(&["observe", "--last", "1"]);
     assert!(is_success && flows.contains("b/b2"), "the missing node is named: {flows}");
+    assert!(!flows.contains("N/A"), "the notice has a time: {flows}");
     let partial = mesh.clusterctl(&["observe", "b"]).unwrap().output().unwrap();
     assert_eq!(partial.status.code(), Some(5), "{partial:?}");
     drop(following);

@@ -371,6 +371,7 @@ impl StateChanges {
             let event = NodeStatusEvent { state_change: state.into(), node_names, message };
             GetFlowsResponse {
                 response_types: Some(ResponseTypes::NodeStatus(event.encode_to_vec())),
+                time: Some(SystemTime::now().into()),
                 ..GetFlowsResponse::default()
             }
         })
