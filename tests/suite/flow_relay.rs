@@ -70,6 +70,20 @@ fn clusterctl(mesh: &Mesh, args: &[&str]) -> (bool, String) {
     text(mesh.clusterctl(args).unwrap().output().unwrap())
 }
 
+/// Runs `clusterctl observe` until all nodes are available.
+fn observe(mesh: &Mesh, args: &[&str]) -> String {
+    wait_until("the flows of all nodes", || {
+        let (is_success, text) = clusterctl(mesh, &[&["observe"], args].concat());
+        if is_success { Ok(text) } else { Err(text) }
+    })
+}
+
+/// Whether the flows of different nodes are in the order of their times. The processors of one node may overtake each other.
+fn are_merged(flows: &[Value]) -> bool {
+    let time = |flow: &Value| flow["time"].as_str().unwrap().trim_end_matches('Z').to_owned();
+    flows.is_sorted_by(|one, next| one["node_name"] == next["node_name"] || time(one) <= time(next))
+}
+
 #[test]
 fn hubble_reads_the_flows_of_all_nodes_from_the_apiserver() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Hubble]) {
@@ -82,8 +96,9 @@ fn hubble_reads_the_flows_of_all_nodes_from_the_apiserver() {
     for relay in [&Hubble::local(&node, &mesh.b), &remote] {
         wait_until("flows of both nodes", || {
             ping(&mesh);
-            let flows = relay.lines(&["observe", "--print-node-name", "--to-pod", "shop/web-b1"]).concat();
-            ["b/b1", "b/b2"].iter().all(|name| flows.contains(name))
+            let (_, flows) = relay.run(&["observe", "--print-node-name", "--to-pod", "shop/web-b1"]);
+            let is_complete = ["[b/b1]", "[b/b2]"].iter().all(|name| flows.contains(name));
+            if is_complete && !has_gaps(&flows) { Ok(()) } else { Err(flows) }
         });
         let status = relay.lines(&["status"]).concat();
         assert!(status.contains("Connected Nodes: 2/2"), "{status}");
@@ -117,13 +132,10 @@ fn the_flags_select_flows(mesh: &Mesh, relay: &Hubble) {
     for args in [["--last", "3"], ["--first", "3"]] {
         assert_eq!(relay.lines(&["observe", args[0], args[1]]).len(), 3, "{args:?}");
     }
-    let time = |line: &String| {
-        let flow: Value = serde_json::from_str(line).unwrap();
-        flow["flow"]["time"].as_str().map(|time| time.trim_end_matches('Z').to_owned())
-    };
     let recent = relay.lines(&["observe", "--since", "10m", "-o", "json"]);
-    let times: Vec<String> = recent.iter().filter_map(time).collect();
-    assert!(times.len() > 3 && times.is_sorted(), "{times:?}");
+    let recent = recent.iter().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let recent: Vec<Value> = recent.filter(|line| line["flow"].is_object()).collect();
+    assert!(recent.len() > 3 && are_merged(&recent), "{recent:?}");
     let others = relay.lines(&["observe", "--all", "--not", "--pod", "shop/client-b2"]);
     assert!(others.iter().all(|line| !line.contains("client-b2")), "{others:?}");
     let (is_success, error) = relay.run(&["observe", "--http-status", "500"]);
@@ -197,8 +209,8 @@ fn clusterctl_shows_flows_with_their_clusters_and_policies() {
     let denied = wait_until("the policy to drop a packet", || {
         mesh.b.pod("client-b1").unwrap().host().reaches(vault).unwrap();
         let args = ["observe", "--type", "drop", "--last", "1", "--to-pod", "shop/vault"];
-        let (_, flows) = clusterctl(&mesh, &args);
-        flows.contains("DROPPED").then_some(flows)
+        let (is_success, flows) = clusterctl(&mesh, &args);
+        (is_success && flows.contains("DROPPED")).then_some(flows)
     });
     let expected =
         ["b/shop/client-b1", "-> b/shop/vault", "Policy denied DROPPED", "by CiliumNetworkPolicy shop/vault"];
@@ -207,11 +219,7 @@ fn clusterctl_shows_flows_with_their_clusters_and_policies() {
     let service = mesh.web_service("a").unwrap()[0];
     mesh.send_requests(mesh.a.pod("client-a1").unwrap().host(), service, 20).unwrap();
     let json = |args: &[&str]| {
-        // The exit code is 5 while a node is not available.
-        let text = wait_until("the flows of all nodes", || {
-            let (is_success, text) = clusterctl(&mesh, &[&["observe", "-o", "json"], args].concat());
-            if is_success { Ok(text) } else { Err(text) }
-        });
+        let text = observe(&mesh, &[&["-o", "json"], args].concat());
         text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).collect::<Vec<_>>()
     };
     let calls = ["--all", "--from-pod", "shop/client-a1", "--to-cluster", "b", "--port", "8080"];
@@ -221,14 +229,13 @@ fn clusterctl_shows_flows_with_their_clusters_and_policies() {
             |cluster: &str| flows.iter().any(|flow| flow["node_name"].as_str().unwrap().starts_with(cluster));
         (is_from("a/") && is_from("b/")).then_some(flows)
     });
-    let times: Vec<_> = flows.iter().map(|flow| flow["time"].as_str().unwrap()).collect();
-    assert!(times.is_sorted(), "{times:?}");
+    assert!(are_merged(&flows), "{flows:?}");
     let uuids: std::collections::BTreeSet<_> =
         flows.iter().map(|flow| flow["flow"]["uuid"].as_str()).collect();
     assert_eq!(uuids.len(), flows.len(), "each flow is there once");
     assert!(!json(&["--all", "--to-service", "shop/web"]).is_empty());
 
-    let (_, table) = clusterctl(&mesh, &["observe", "-o", "table", "--last", "5"]);
+    let table = observe(&mesh, &["-o", "table", "--last", "5"]);
     assert!(table.starts_with("TIMESTAMP") && table.lines().count() == 6, "{table}");
     let (is_success, error) = clusterctl(&mesh, &["observe", "--port", "http"]);
     assert!(!is_success && error.contains("port \"http\""), "{error}");

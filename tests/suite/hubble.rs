@@ -16,13 +16,20 @@ const SERVER: &str = "127.0.0.1:4245";
 
 /// Whether the command line has printed a placeholder for a missing field.
 ///
-/// Any output may have drops, because nodes drop the probes of nodes that they do not know yet. Their reason is
-/// `UNKNOWN_SENDER`. As with Cilium, a dropped packet may be a request or a reply, which is printed as `<>`.
+/// Any output may have drops, because nodes drop the probes of nodes that they do not know yet. Their reasons may begin
+/// with `UNKNOWN_`. As with Cilium, a dropped packet may be a request or a reply, which is printed as `<>`.
 pub(crate) fn has_gaps(output: &str) -> bool {
     let lacks_direction = |line: &str| line.contains("<>") && !line.contains("DROPPED");
-    let output = output.replace("UNKNOWN_SENDER", "");
+    let output = output.replace(r#""drop_reason_desc":"UNKNOWN_"#, "");
     output.lines().any(lacks_direction)
         || ["N/A", "UNKNOWN", "Success"].iter().any(|gap| output.contains(gap))
+}
+
+#[test]
+fn a_dropped_probe_has_no_gaps() {
+    assert!(!has_gaps(r#"{"verdict":"DROPPED","drop_reason":172,"drop_reason_desc":"UNKNOWN_SENDER"}"#));
+    assert!(!has_gaps("10.2.2.1 (remote-node) <> 10.2.1.2 (world) Unknown sender DROPPED (ICMPv4 EchoRequest)"));
+    assert!(has_gaps("shop/client <> shop/web to-endpoint FORWARDED") && has_gaps("shop/client UNKNOWN"));
 }
 
 /// Writes a certificate for a user of the store into a folder of the node.
@@ -97,7 +104,8 @@ fn hubble_relay_reads_the_flows_of_all_nodes() {
     let flows = wait_until("flows of both nodes", || {
         client.host().reaches(server.address()).unwrap();
         let flows = run(&node, &["observe", "--print-node-name", "--to-pod", "shop/web-b1"]);
-        ["b/b1", "b/b2"].iter().all(|name| flows.contains(name)).then_some(flows)
+        let is_complete = ["[b/b1]", "[b/b2]"].iter().all(|name| flows.contains(name));
+        (is_complete && !flows.contains("unavailable")).then_some(flows)
     });
     assert!(flows.contains("shop/client-b2") && !has_gaps(&flows), "{flows}");
     let namespaces = run(&node, &["list", "namespaces"]);
