@@ -108,6 +108,12 @@ impl Shop {
                 };
                 (share + 5) / 10 == u64::from(expected)
             });
+            // There is no report before the first change either, and a report may be that of other nodes.
+            if [0, 100].contains(&expected) {
+                wait_until("the node of the client to follow", || {
+                    (share_of_a(&self.send("client-a1", 50)) - f64::from(expected)).abs() < 1.0
+                });
+            }
             let found = share_of_a(&self.send("client-a1", REQUESTS));
             println!("{ready} of 4 backends ready: cluster a answers {found:.0} %, expected {expected} %");
             // Three standard deviations of a random selection are 8 %.
@@ -181,7 +187,8 @@ impl Shop {
         let kept = wait_until("a backend in cluster b", || {
             Some(self.answering("client-a1")).filter(|pods| in_b(pods))
         });
-        wait_until("a report about cluster b", || !self.prefers_a());
+        // The first service with affinity makes each agent load its programs again.
+        wait_until("both nodes to report the failover", || self.mesh.status("a").unwrap()["failovers"][0]["nodes"] == 2);
         self.set_ready(&PODS, &PODS);
         wait_until("cluster a to get new clients", || self.prefers_a());
         assert!(self.answering("client-a2").iter().all(|pod| pod.starts_with("web-a")));
