@@ -223,7 +223,7 @@ pub(crate) async fn filters_drop_puts_or_deletions(client: Client) {
 pub(crate) async fn an_idle_watch_receives_progress_notifications(client: Client) {
     let mut watch = client.watch();
     watch.create(pb::WatchCreateRequest { progress_notify: true, ..of(&client, "a") }).await;
-    watch.create(of(&client, "b")).await;
+    watch.create_behind(of(&client, "b")).await;
     let elsewhere = client.put("elsewhere", "").await;
     loop {
         let response = watch.next().await;
