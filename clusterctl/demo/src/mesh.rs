@@ -151,7 +151,7 @@ impl Mesh {
     /// # Errors
     /// If the cluster does not respond.
     pub fn status(&self, cluster: &str) -> anyhow::Result<Value> {
-        let output = self.clusterctl(&["status", cluster, "-o", "json"])?.output()?;
+        let output = self.clusterctl(&["status", cluster, "-o", "json", "--timeout", "15s"])?.output()?;
         let report: Value = serde_json::from_slice(&output.stdout)
             .with_context(|| format!("no status: {}", String::from_utf8_lossy(&output.stderr)))?;
         let status = report["clusters"].get(0).cloned();
