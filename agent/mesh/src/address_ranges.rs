@@ -32,10 +32,6 @@ impl Range {
         Self { first: bits(address) & !host, last: bits(address) | host }
     }
 
-    pub(crate) const fn overlaps(self, other: Self) -> bool {
-        self.first <= other.last && other.first <= self.last
-    }
-
     /// Whether the range has special-purpose addresses, which cannot belong to a cluster.
     ///
     /// These are `0.0.0.0/8`, loopback, link-local, multicast, and all above multicast (RFC 6890).
@@ -52,8 +48,8 @@ impl Range {
             v6(0xfe80, 0xfebf),
             v6(0xff00, 0xffff),
         ]
-        .into_iter()
-        .any(|(first, last)| self.overlaps(Self { first, last }))
+        .iter()
+        .any(|(first, last)| self.first <= *last && *first <= self.last)
     }
 
     /// The address at `offset` from the first one; `None` if the range is too short.
@@ -116,6 +112,10 @@ impl<T> Ranges<T> {
         before.into_iter().chain(within).map(|(_, (_, owner))| owner)
     }
 
+    pub(crate) fn overlaps(&self, range: Range) -> bool {
+        self.overlapping(range).next().is_some()
+    }
+
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         let address = bits(address);
         self.by_first.range(..=address).next_back().is_some_and(|(_, (last, _))| *last >= address)
@@ -123,7 +123,7 @@ impl<T> Ranges<T> {
 
     /// Adds a range unless it overlaps with an existing one.
     pub(crate) fn insert_if_free(&mut self, range: Range, owner: T) {
-        if self.overlapping(range).next().is_none() {
+        if !self.overlaps(range) {
             self.by_first.insert(range.first, (range.last, owner));
         }
     }

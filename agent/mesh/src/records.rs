@@ -110,7 +110,7 @@ impl Records {
         &self,
         ranges: &Ranges<()>,
     ) -> impl Iterator<Item = &NamespacedName> {
-        let is_near = self.backend_blocks.keys().any(|block| ranges.overlapping(*block).next().is_some());
+        let is_near = self.backend_blocks.keys().any(|block| ranges.overlaps(*block));
         let services = is_near.then_some(&self.services).into_iter().flatten();
         let found = services.filter(|(_, service)| service.backends().any(|(ip, _)| ranges.contains(*ip)));
         found.map(|(name, _)| name)

@@ -202,11 +202,10 @@ impl Topology {
         topology
     }
 
-    /// Whether other nodes may be accepted if a service gets or loses an address in `cidr`.
-    pub(crate) fn depends_on_services_in(&self, cidr: IpPrefix) -> bool {
+    /// Whether other nodes may be accepted if a service gets or loses one of these addresses.
+    pub(crate) fn depends_on_services_in(&self, addresses: &Ranges<()>) -> bool {
         let mut claims = self.nodes.iter().flat_map(MeshNode::claims);
-        let range = Range::prefix(cidr);
-        !self.problems.is_empty() || claims.any(|claim| Range::prefix(claim.covered()).overlaps(range))
+        !self.problems.is_empty() || claims.any(|claim| addresses.overlaps(Range::prefix(claim.covered())))
     }
 
     /// Replaces the addresses of services. No node may [depend](Self::depends_on_services_in) on the changed ones.
@@ -250,7 +249,7 @@ impl Topology {
     fn owner_besides_nodes(&self, cluster: &ClusterName, range: Range) -> Option<AddressOwner> {
         if *cluster == self.local {
             None
-        } else if self.services.overlapping(range).next().is_some() {
+        } else if self.services.overlaps(range) {
             Some(AddressOwner::Services(self.local.clone()))
         } else {
             range.has_special_purpose().then_some(AddressOwner::SpecialPurpose)

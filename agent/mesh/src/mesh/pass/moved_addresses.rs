@@ -32,7 +32,7 @@ impl Mesh {
                 return None;
             }
             let mut cidrs = cluster_ips;
-            if changes.nodes || cidrs.iter().any(|cidr| topology.depends_on_services_in(*cidr)) {
+            if changes.nodes || topology.depends_on_services_in(&ranges_of(&cidrs)) {
                 let before = std::mem::replace(&mut topology, self.topology());
                 if before.nodes() != topology.nodes() {
                     cidrs.extend(self.follow_nodes([&before, &topology], changes, actual, difference));
