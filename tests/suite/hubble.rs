@@ -28,7 +28,9 @@ pub(crate) fn has_gaps(output: &str) -> bool {
 #[test]
 fn a_dropped_probe_has_no_gaps() {
     assert!(!has_gaps(r#"{"verdict":"DROPPED","drop_reason":172,"drop_reason_desc":"UNKNOWN_SENDER"}"#));
-    assert!(!has_gaps("10.2.2.1 (remote-node) <> 10.2.1.2 (world) Unknown sender DROPPED (ICMPv4 EchoRequest)"));
+    assert!(!has_gaps(
+        "10.2.2.1 (remote-node) <> 10.2.1.2 (world) Unknown sender DROPPED (ICMPv4 EchoRequest)"
+    ));
     assert!(has_gaps("shop/client <> shop/web to-endpoint FORWARDED") && has_gaps("shop/client UNKNOWN"));
 }
 

@@ -9,7 +9,8 @@ use serde_json::Value;
 
 /// The output of a command that lists services, for `shop/web`.
 fn web(mesh: &Mesh, args: &[&str]) -> Value {
-    let output = mesh.clusterctl(&[args, &["-o", "json", "--timeout", "15s"]].concat()).unwrap().output().unwrap();
+    let output =
+        mesh.clusterctl(&[args, &["-o", "json", "--timeout", "15s"]].concat()).unwrap().output().unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{args:?}: {text}");
     let list: Value = serde_json::from_slice(&output.stdout).unwrap();

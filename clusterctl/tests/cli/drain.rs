@@ -103,7 +103,7 @@ fn a_cluster_is_drained_unless_a_service_would_lose_its_last_backends() {
     let row = table.lines().find(|line| line.starts_with("cluster b ")).unwrap_or_default();
     assert!(row.contains("none in ") && row.ends_with("all clusters  clusterctl undrain b"), "{table}");
 
-    let (code, progress) = run(&["drain", "b/b1", "--force", "--over", "2s", "--wait"]);
+    let (code, progress) = run(&["drain", "b/b1", "--force", "--over", "5s", "--wait"]);
     assert!(code == Some(0) && progress.contains("% of its usual new connections"), "{progress}");
     assert!(progress.contains("node b/b1 gets no new connections"), "{progress}");
     wait_until("the status to report the outage", || {

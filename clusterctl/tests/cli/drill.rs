@@ -172,7 +172,8 @@ fn refusals(user: &Playground) {
     assert!(code == 0 && text.contains("lose the last healthy backends of shop/cart"), "{text}");
     user.run(&["undrain", "a", "--service", "shop/cart"]);
     // Without calls to cluster b, its loss proves nothing.
-    user.run(&["drain", "b", "--service", "shop/cart", "--force"]);
+    // The drain is refused until cluster b knows that a is in service again.
+    wait_until("the drain of cluster b", || user.run(&["drain", "b", "--service", "shop/cart"]).0 == 0);
     let backends = |node| user.run(&["bpf", "services", "list", node, "shop/cart"]).1;
     wait_until("cluster b to be drained", || {
         ["a/a1", "a/a2"]

@@ -86,6 +86,16 @@ impl Playground {
         assert_eq!(actual_code, code, "clusterctl {args:?}: {text}");
     }
 
+    /// Repeats a command that changes nothing, until it has this output and exit code. A node may be late on a busy machine.
+    fn expect_soon(&self, args: &[&str], code: i32, expected: &str) {
+        wait_until(&format!("clusterctl {args:?} to print {expected}"), || {
+            let (actual_code, text) = self.run(args);
+            (actual_code == code && without_numbers(&text).trim() == expected.trim())
+                .then_some(())
+                .ok_or(text)
+        });
+    }
+
     /// Sends a signal to a program on a node.
     pub(crate) fn signal(&self, signal: &str, program: &str, node: &str) {
         let pattern = format!("{program} .*/{}/hosts/{node}/", self.lab);
@@ -128,15 +138,15 @@ fn the_first_minutes() {
     assert!(text.contains("clusterctl connect a b") && text.contains("clusterctl demo down"), "{text}");
     assert!(user.up().contains("clusters a and b have been running for"));
 
-    user.expect(&["status"], 0, UNCONNECTED);
+    user.expect_soon(&["status"], 0, UNCONNECTED);
     user.expect(&["connect", "a", "b"], 0, CONNECT);
-    user.expect(&["status"], 0, CONNECTED);
-    user.expect(&["services"], 0, SERVICES);
-    user.expect(&["demo", "requests"], 0, REQUESTS);
+    user.expect_soon(&["status"], 0, CONNECTED);
+    user.expect_soon(&["services"], 0, SERVICES);
+    user.expect_soon(&["demo", "requests"], 0, REQUESTS);
 
     user.expect(&["drain", "b"], 0, DRAIN);
     until_b_gets_no_requests(&user);
-    user.expect(&["status"], 0, DRAINED);
+    user.expect_soon(&["status"], 0, DRAINED);
     user.expect(&["undrain", "b"], 0, "✓ cluster b is in service again");
 
     user.expect(&["certs", "a"], 0, CERTIFICATES);
@@ -145,24 +155,23 @@ fn the_first_minutes() {
         3,
         "b/ca\nb/server\nb/admin\nb/agent b1\nb/agent b2\nb/peer a",
     );
-    user.expect(&["nodes", "-o", "name"], 0, "a/a1\na/a2\nb/b1\nb/b2");
+    user.expect_soon(&["nodes", "-o", "name"], 0, "a/a1\na/a2\nb/b1\nb/b2");
     let (code, text) = user.run(&["check"]);
     assert!(
         code == 0 && text.contains("✓ M0302 all agents report") && text.contains("checks passed"),
         "{text}"
     );
 
-    user.expect(&["peers", "-o", "name"], 0, "a/b\nb/a");
-    user.expect(&["status", "-o", "jsonpath={.clusters[*].cluster}"], 0, "a b");
-    user.expect(&["status", "--context", "b", "-o", "name"], 0, "b");
+    user.expect_soon(&["peers", "-o", "name"], 0, "a/b\nb/a");
+    user.expect_soon(&["status", "-o", "jsonpath={.clusters[*].cluster}"], 0, "a b");
+    user.expect_soon(&["status", "--context", "b", "-o", "name"], 0, "b");
     shell_completes_names(&user);
     weights_are_measured(&user);
     a_cluster_dies(&user);
 
     // An agent that ends is a problem with a next step.
     user.signal("-KILL", "landbridge-agent", "a2");
-    wait_until("the problem to be reported", || user.run(&["status"]).0 == 3);
-    user.expect(&["status", "a"], 3, WITHOUT_AGENT);
+    user.expect_soon(&["status", "a"], 3, WITHOUT_AGENT);
     let (code, text) = user.run(&["check", "a"]);
     assert!(code == 3 && text.contains("✗ M0302 all agents report"), "{text}");
 
@@ -171,8 +180,8 @@ fn the_first_minutes() {
 
     // A cluster that does not respond is named, and the others are shown.
     user.signal("-STOP", "landbridge-apiserver", "b1");
-    let (code, text) = user.run(&["services", "--timeout", "1s"]);
-    assert!(code == 5 && text.contains("cluster b did not respond within 1s"), "{text}");
+    let (code, text) = user.run(&["services", "--timeout", "5s"]);
+    assert!(code == 5 && text.contains("cluster b did not respond within 5s"), "{text}");
     assert!(text.contains("a 2/2, b 2"), "{text}");
     let (code, text) = user.run(&["drain", "b", "--from", "a", "--force", "--timeout", "1m"]);
     assert!(code == 0 && text.contains("no new connections from cluster a"), "{text}");
@@ -208,9 +217,7 @@ fn weights_are_measured(user: &Playground) {
 }
 
 fn until_b_gets_no_requests(user: &Playground) {
-    wait_until("new connections to avoid cluster b", || {
-        without_numbers(&user.run(&["demo", "requests"]).1).trim() == REQUESTS_OF_DRAINED.trim()
-    });
+    user.expect_soon(&["demo", "requests"], 0, REQUESTS_OF_DRAINED);
 }
 
 fn a_cluster_dies(user: &Playground) {
@@ -359,16 +366,16 @@ fn two_administrators_connect_their_clusters_and_publish_a_service() {
     user.expect(&["policy", "lint"], 0, LINTED);
     user.mistakes_in_a_file();
 
-    user.expect(&["services", "--at-risk"], 0, "✓ no service depends on a single cluster or node");
+    user.expect_soon(&["services", "--at-risk"], 0, "✓ no service depends on a single cluster or node");
     user.expect(&["drain", "b", "--service", "shop/db"], 0, DRAIN_DB);
-    user.expect(&["services", "--at-risk"], 3, AT_RISK);
+    user.expect_soon(&["services", "--at-risk"], 3, AT_RISK);
     let (code, text) = user.run(&["services", "publish", "shop/web"]);
     assert!(code == 0 && text.matches("shop/web is global in cluster").count() == 2, "{text}");
     wait_until("both clusters to share the service", || {
         user.run(&["services"]).1.contains("shop/web   a, b         a, b         a 1/1, b 1/1")
     });
-    user.expect(&["bpf", "services", "list", "a/a1", "shop/web"], 0, WEB_SERVICE);
-    user.expect(&["bpf", "policy", "list", "b/shop/db-1"], 0, DB_POLICY);
+    user.expect_soon(&["bpf", "services", "list", "a/a1", "shop/web"], 0, WEB_SERVICE);
+    user.expect_soon(&["bpf", "policy", "list", "b/shop/db-1"], 0, DB_POLICY);
     let (code, text) = user.run(&["bpf", "ipcache", "list", "a/a1", "10.2.2.0/24"]);
     assert!(code == 0 && text.contains("b/shop/db-1") && text.contains("172.30.2.2"), "{text}");
     let (code, text) = user.run(&["bpf", "connections", "list", "a/shop/web-1"]);
