@@ -1,6 +1,7 @@
-//! Address ranges, and a map from disjoint ranges to their owners.
+//! Address ranges, a map from disjoint ranges to their owners, and a summary of where addresses are.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 
 use landbridge_bpf_maps::{Address, CidrKey, IPV4_PREFIX_BITS};
@@ -27,7 +28,7 @@ impl Range {
     }
 
     /// The /16 of an IPv4 address, or the /64 of an IPv6 address.
-    pub(crate) fn block(address: IpAddr) -> Self {
+    fn block(address: IpAddr) -> Self {
         let host = if address.to_canonical().is_ipv4() { u16::MAX.into() } else { u128::from(u64::MAX) };
         Self { first: bits(address) & !host, last: bits(address) | host }
     }
@@ -125,6 +126,59 @@ impl<T> Ranges<T> {
     pub(crate) fn insert_if_free(&mut self, range: Range, owner: T) {
         if !self.overlaps(range) {
             self.by_first.insert(range.first, (range.last, owner));
+        }
+    }
+}
+
+/// Counts addresses by [block](Range::block). A cluster has few blocks, so that a search skips most clusters quickly.
+#[derive(Clone, Debug)]
+pub(crate) struct Blocks(BTreeMap<Range, usize>);
+
+impl Blocks {
+    pub(crate) const fn new() -> Self {
+        Self(BTreeMap::new())
+    }
+
+    pub(crate) fn insert(&mut self, address: IpAddr) {
+        *self.0.entry(Range::block(address)).or_default() += 1;
+    }
+
+    pub(crate) fn remove(&mut self, address: IpAddr) {
+        if let Entry::Occupied(mut count) = self.0.entry(Range::block(address)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+
+    /// `false` if the address was certainly not inserted.
+    pub(crate) fn may_contain(&self, address: IpAddr) -> bool {
+        self.0.contains_key(&Range::block(address))
+    }
+
+    /// `false` if certainly no inserted address is in `ranges`.
+    pub(crate) fn may_overlap(&self, ranges: &Ranges<()>) -> bool {
+        self.0.keys().any(|block| ranges.overlaps(*block))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_stays_until_its_last_address_is_removed() {
+        for texts in [["10.1.2.3", "::ffff:10.1.9.9", "10.2.2.3"], ["fd00::1", "fd00::1:2", "fd00:0:0:1::1"]]
+        {
+            let [one, neighbour, far]: [IpAddr; 3] = texts.map(|text| text.parse().unwrap());
+            let mut blocks = Blocks::new();
+            blocks.insert(one);
+            blocks.insert(neighbour);
+            blocks.remove(one);
+            assert!(blocks.may_contain(neighbour) && !blocks.may_contain(far));
+            blocks.remove(neighbour);
+            assert!(!blocks.may_contain(neighbour));
         }
     }
 }

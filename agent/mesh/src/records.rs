@@ -11,7 +11,6 @@
 
 mod remote_service;
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,7 +22,7 @@ use landbridge_kvstore_schema::{
 };
 
 pub(crate) use self::remote_service::RemoteService;
-use crate::address_ranges::{Range, Ranges};
+use crate::address_ranges::{Blocks, Ranges};
 
 /// The records of one cluster. They are decoded once the ID of the cluster is known.
 #[derive(Clone, Debug)]
@@ -36,8 +35,9 @@ pub(crate) struct Records {
     /// The last details of each identity.
     details: BTreeMap<NumericIdentity, Arc<PodDetails>>,
     services: BTreeMap<NamespacedName, RemoteService>,
-    /// Number of backends in each [block](Range::block) of addresses.
-    backend_blocks: BTreeMap<Range, usize>,
+    /// Where the keys of `ips` are, and where the backends of `services` are.
+    ip_blocks: Blocks,
+    backend_blocks: Blocks,
     /// Values that are not decoded: with an error if they were rejected, without one while the cluster ID is
     /// unknown.
     undecoded: BTreeMap<RecordName, (Vec<u8>, Option<RecordError>)>,
@@ -73,7 +73,8 @@ impl Records {
             ips: BTreeMap::new(),
             details: BTreeMap::new(),
             services: BTreeMap::new(),
-            backend_blocks: BTreeMap::new(),
+            ip_blocks: Blocks::new(),
+            backend_blocks: Blocks::new(),
             undecoded: BTreeMap::new(),
             synced: BTreeSet::new(),
         }
@@ -95,6 +96,11 @@ impl Records {
         &self.ips
     }
 
+    /// `false` if there is certainly no record about this single address. It is faster than a lookup.
+    pub(crate) fn may_have(&self, address: IpAddr) -> bool {
+        self.ip_blocks.may_contain(address)
+    }
+
     /// The addresses in `cidr` that have a record.
     pub(crate) fn addresses_within(&self, cidr: IpPrefix) -> impl Iterator<Item = IpAddr> {
         let following = self.ips.range(IpOrPrefix::address(cidr.network())..);
@@ -110,7 +116,7 @@ impl Records {
         &self,
         ranges: &Ranges<()>,
     ) -> impl Iterator<Item = &NamespacedName> {
-        let is_near = self.backend_blocks.keys().any(|block| ranges.overlaps(*block));
+        let is_near = self.backend_blocks.may_overlap(ranges);
         let services = is_near.then_some(&self.services).into_iter().flatten();
         let found = services.filter(|(_, service)| service.backends().any(|(ip, _)| ranges.contains(*ip)));
         found.map(|(name, _)| name)
@@ -189,11 +195,12 @@ impl Records {
                 let details = self.shared(pair.identity, details);
                 let owner = IpOwner { identity: pair.identity, host: pair.host_ip, pod, details };
                 self.ips.insert(*ip, owner);
+                self.ip_blocks.insert(ip.covered().network());
             }
             RecordName::Service(service) => {
                 let decoded = RemoteService::from(ClusterService::decode(origin, service, value)?);
                 for (address, _) in decoded.backends() {
-                    *self.backend_blocks.entry(Range::block(*address)).or_default() += 1;
+                    self.backend_blocks.insert(*address);
                 }
                 self.services.insert(service.clone(), decoded);
             }
@@ -221,20 +228,17 @@ impl Records {
                 self.identities.remove(number);
                 self.details.remove(number);
             }
-            RecordName::Ip(ip) => drop(self.ips.remove(ip)),
-            RecordName::Service(service) => self.remove_service(service),
-            RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) => {}
-        }
-    }
-
-    fn remove_service(&mut self, name: &NamespacedName) {
-        for (address, _) in self.services.remove(name).iter().flat_map(RemoteService::backends) {
-            if let Entry::Occupied(mut count) = self.backend_blocks.entry(Range::block(*address)) {
-                *count.get_mut() -= 1;
-                if *count.get() == 0 {
-                    count.remove();
+            RecordName::Ip(ip) => {
+                if self.ips.remove(ip).is_some() {
+                    self.ip_blocks.remove(ip.covered().network());
                 }
             }
+            RecordName::Service(service) => {
+                for (address, _) in self.services.remove(service).iter().flat_map(RemoteService::backends) {
+                    self.backend_blocks.remove(*address);
+                }
+            }
+            RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) => {}
         }
     }
 
@@ -258,7 +262,7 @@ impl Records {
         self.details.clear();
         let ips = std::mem::take(&mut self.ips).into_iter();
         values.extend(ips.map(|(ip, owner)| (RecordName::Ip(ip), owner.pair(ip).encode())));
-        self.backend_blocks.clear();
+        (self.ip_blocks, self.backend_blocks) = (Blocks::new(), Blocks::new());
         let services = std::mem::take(&mut self.services).into_iter();
         let services = services.map(|(name, service)| service.record(name));
         values.extend(services.map(|service| (service.record_name(), service.encode(&origin))));

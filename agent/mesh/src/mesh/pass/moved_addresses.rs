@@ -40,7 +40,7 @@ impl Mesh {
             } else {
                 topology.set_services(self.service_addresses());
             }
-            // Each address is looked up in all clusters. For many, one pass over all records is faster.
+            // Each CIDR is looked up in all clusters. For many, one pass over all records is faster.
             let limit = (actual.ipcache.len() / (1 + self.peers.len())).max(MIN_ADDRESS_LIMIT);
             if cidrs.len() > limit {
                 return None;
