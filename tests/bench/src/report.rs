@@ -97,6 +97,7 @@ impl Report {
         table.add_rows(self.rows.iter().map(|row| {
             let met = match (row.goal, row.met) {
                 (Goal::None, _) => "-",
+                (Goal::RatioAtMost(_) | Goal::RatioAtLeast(_), _) if row.peer.is_none() => "-",
                 (_, true) => "yes",
                 (_, false) => "no",
             };
