@@ -188,8 +188,8 @@ impl Shop {
             Some(self.answering("client-a1")).filter(|pods| in_b(pods))
         });
         // The first service with affinity makes each agent load its programs again.
-        wait_until("both nodes to report the failover", || {
-            self.mesh.status("a").unwrap()["failovers"][0]["nodes"] == 2
+        wait_until("all three nodes to report the failover", || {
+            self.mesh.status("a").unwrap()["failovers"][0]["nodes"] == 3
         });
         self.set_ready(&PODS, &PODS);
         wait_until("cluster a to get new clients", || self.prefers_a());
