@@ -78,7 +78,7 @@ impl Mesh {
         }
     }
 
-    /// Records the services whose backends may be on a node that becomes reachable or unreachable.
+    /// Marks services for the next pass if the reachability of a node has changed. See the table of this module.
     pub(super) fn note_reachability(&mut self, next: &Reachability) {
         let Some(changes) = &mut self.changes else { return };
         let nodes = self.reachability.unreachable.symmetric_difference(&next.unreachable);
