@@ -130,6 +130,17 @@ impl<T> Ranges<T> {
     }
 }
 
+/// Leaves out each range that overlaps with an earlier one.
+impl FromIterator<Range> for Ranges<()> {
+    fn from_iter<I: IntoIterator<Item = Range>>(all: I) -> Self {
+        let mut ranges = Self::default();
+        for range in all {
+            ranges.insert_if_free(range, ());
+        }
+        ranges
+    }
+}
+
 /// Counts addresses by [block](Range::block). A cluster has few blocks, so that a search skips most clusters quickly.
 #[derive(Clone, Debug)]
 pub(crate) struct Blocks(BTreeMap<Range, usize>);

@@ -114,14 +114,6 @@ impl MeshNode {
     }
 }
 
-fn ranges_of(addresses: impl Iterator<Item = IpAddr>) -> Ranges<()> {
-    let mut ranges = Ranges::default();
-    for address in addresses {
-        ranges.insert_if_free(Range::address(address), ());
-    }
-    ranges
-}
-
 /// Whether other machines can send packets to `ip`.
 fn is_unicast(ip: IpAddr) -> bool {
     let is_special = match ip.to_canonical() {
@@ -185,7 +177,7 @@ impl Topology {
     ) -> Self {
         let mut topology = Self {
             local: local.clone(),
-            services: ranges_of(services),
+            services: services.map(Range::address).collect(),
             nodes: Vec::new(),
             ranges: Ranges::default(),
             by_underlay: BTreeMap::new(),
@@ -210,7 +202,7 @@ impl Topology {
 
     /// Replaces the addresses of services. No node may [depend](Self::depends_on_services_in) on the changed ones.
     pub(crate) fn set_services(&mut self, services: impl Iterator<Item = IpAddr>) {
-        self.services = ranges_of(services);
+        self.services = services.map(Range::address).collect();
     }
 
     /// Lets tunnels to all nodes end at an IPv6 address, if they have one.

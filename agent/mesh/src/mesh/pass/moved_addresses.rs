@@ -132,10 +132,6 @@ fn with_numbers<'a>(
 }
 
 fn ranges_of(cidrs: &BTreeSet<IpPrefix>) -> Ranges<()> {
-    let mut ranges = Ranges::default();
     // A CIDR is sorted before those within it.
-    for cidr in cidrs {
-        ranges.insert_if_free(Range::prefix(*cidr), ());
-    }
-    ranges
+    cidrs.iter().copied().map(Range::prefix).collect()
 }
