@@ -43,7 +43,7 @@ pub(crate) struct Health {
     pub(crate) settled: bool,
 }
 
-/// Probes that are due within this time are sent together. Each look at all targets takes time.
+/// Probes that are due within this time are sent together.
 const TICK: Duration = Duration::from_millis(10);
 /// Wake-up interval without targets.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,6 +64,8 @@ pub(crate) struct HealthProber {
     health: watch::Sender<Health>,
     /// When round-trip times were last published.
     published_at: Option<Instant>,
+    /// [`Prober::reachability_changes`] at that time.
+    published_changes: u64,
 }
 
 impl HealthProber {
@@ -93,6 +95,7 @@ impl HealthProber {
             has_targets: false,
             health,
             published_at: None,
+            published_changes: 0,
         };
         Ok((task, results))
     }
@@ -190,14 +193,16 @@ impl HealthProber {
         let settled = self.has_targets && self.prober.is_settled();
         let is_due = self.published_at.is_none_or(|at| at.elapsed() >= PATHS_INTERVAL);
         let before = self.health.borrow();
-        let changed = !self.prober.has_reachability(&before.reachability) || before.settled != settled;
+        let changed =
+            self.prober.reachability_changes() != self.published_changes || before.settled != settled;
         if !changed && !is_due {
             return;
         }
         let reachability = self.prober.reachability();
         log_changes(&before.reachability, &reachability);
         drop(before);
-        self.published_at = Some(Instant::now());
+        (self.published_at, self.published_changes) =
+            (Some(Instant::now()), self.prober.reachability_changes());
         self.health.send_replace(Health { reachability, paths: self.prober.paths(), settled });
     }
 }

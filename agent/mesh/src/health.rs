@@ -31,6 +31,7 @@ mod notices;
 mod path_mtu;
 mod roles;
 mod target;
+mod targets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -43,6 +44,7 @@ pub use self::notices::Notice;
 use self::notices::NoticeQueue;
 use self::roles::Role;
 use self::target::{Change, Target};
+use self::targets::Targets;
 use crate::NodeRef;
 
 /// Time between two probes of the sweep: 30 a second.
@@ -141,11 +143,9 @@ pub struct NodePath {
 pub struct Prober {
     options: HealthOptions,
     this_node: NodeRef,
-    targets: BTreeMap<NodeRef, Target>,
-    /// No probe and no timeout is due before this time; `None` without targets.
-    deadline: Option<Instant>,
-    /// Whether a target has become reachable or unreachable since the roles were assigned.
-    are_roles_stale: bool,
+    targets: Targets,
+    /// Since when the roles are outdated, because a target has become reachable or unreachable.
+    roles_stale_since: Option<Instant>,
     /// The last target of the sweep, and when the next one is due. `None` if all targets are watched.
     sweep: Option<(NodeRef, Instant)>,
     /// The node of each cluster that changed last, and when.
@@ -159,9 +159,8 @@ impl Prober {
         Self {
             options,
             this_node,
-            targets: BTreeMap::new(),
-            deadline: None,
-            are_roles_stale: false,
+            targets: Targets::new(options),
+            roles_stale_since: None,
             sweep: None,
             last_changes: BTreeMap::new(),
             notices: NoticeQueue::default(),
@@ -170,47 +169,40 @@ impl Prober {
 
     /// Sets the targets. Existing targets keep their state, even if their address changes.
     pub fn set_targets(&mut self, now: Instant, targets: BTreeMap<NodeRef, IpAddr>) {
-        self.targets.retain(|node, _| targets.contains_key(node));
+        self.targets.retain(|node| targets.contains_key(node));
         self.last_changes.retain(|_, (node, _)| targets.contains_key(node));
         // Spreads the probes over an interval, so that a thousand targets are not probed at once.
         let times = spread(now, self.options.interval, targets.len());
         for ((node, address), first_probe) in targets.into_iter().zip(times) {
-            let new = || Target::new(address, first_probe, &self.options);
-            self.targets.entry(node).or_insert_with(new).set_address(address, now);
+            if self.targets.update(&node, |target| target.set_address(address, now)).is_none() {
+                self.targets.insert(node, Target::new(address, first_probe, &self.options));
+            }
         }
         self.assign_roles(now);
-        self.deadline = (!self.targets.is_empty()).then_some(now);
     }
 
     /// Returns the probes to send now. Also marks targets as unreachable whose timeout is over.
     pub fn due(&mut self, now: Instant) -> Vec<Probe> {
         let options = self.options;
         let mut probes = Vec::new();
-        if self.deadline.is_none_or(|deadline| now < deadline) {
-            return probes;
-        }
         self.advance_sweep(now);
-        for (node, target) in &mut self.targets {
-            if target.deadline(&options).is_none_or(|deadline| now < deadline) {
-                continue;
-            }
-            let was_reachable = target.is_reachable();
-            target.check_timeout(now, &options);
-            self.are_roles_stale |= was_reachable != target.is_reachable();
-            if let Some((sequence, len)) = target.send_if_due(now, &options) {
-                probes.push(Probe { target: node.clone(), address: target.address(), sequence, len });
+        for node in self.targets.due(now) {
+            let sent = self.update_target(now, &node, |target| {
+                target.check_timeout(now, &options);
+                Some((target.address(), target.send_if_due(now, &options)?))
+            });
+            if let Some((address, (sequence, len))) = sent {
+                probes.push(Probe { target: node, address, sequence, len });
             }
         }
         for Probe { target: node, .. } in &probes {
-            if self.targets.get_mut(node).is_some_and(|target| target.take_failure(now, &options)) {
+            if self.targets.update(node, |target| target.take_failure(now, &options)) == Some(true) {
                 self.on_change(now, node, Change::Failed);
             }
         }
-        if self.are_roles_stale {
+        if self.roles_stale_since.is_some() {
             self.assign_roles(now);
         }
-        let deadlines = self.targets.values().filter_map(|target| target.deadline(&options));
-        self.deadline = deadlines.chain(self.sweep.as_ref().map(|(_, at)| *at)).min();
         probes
     }
 
@@ -221,14 +213,9 @@ impl Prober {
 
     /// Handles a reply. Ignores replies to unknown probes, and duplicates.
     pub fn on_reply(&mut self, now: Instant, node: &NodeRef, sequence: u16) {
-        let Some(target) = self.targets.get_mut(node) else { return };
-        let was_reachable = target.is_reachable();
-        let change = target.on_reply(now, sequence, &self.options);
-        if !was_reachable {
-            self.are_roles_stale |= target.is_reachable();
-            self.deadline = Some(now);
-        }
-        if let Some(change) = change {
+        let options = self.options;
+        if let Some(change) = self.update_target(now, node, |target| target.on_reply(now, sequence, &options))
+        {
             self.on_change(now, node, change);
         }
     }
@@ -245,26 +232,27 @@ impl Prober {
 
     /// When to call [`due`](Self::due) next; `None` without targets. The time may be in the past.
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.deadline.into_iter().chain(self.notices.deadline()).min()
+        let sweep = self.sweep.as_ref().map(|(_, due)| *due);
+        [self.targets.deadline(), sweep, self.roles_stale_since, self.notices.deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Whether every target has replied or timed out.
     ///
     /// This takes at most 1.65 s from the first targets, if [`due`](Self::due) is called in time.
-    pub fn is_settled(&self) -> bool {
-        !self.targets.values().any(Target::is_new)
+    pub const fn is_settled(&self) -> bool {
+        !self.targets.has_new()
     }
 
     pub fn reachability(&self) -> Reachability {
-        Reachability {
-            unreachable: self.unreachable().cloned().collect(),
-            lost: self.lost().cloned().collect(),
-        }
+        self.targets.reachability().clone()
     }
 
-    /// Whether [`reachability`](Self::reachability) would return `known`. It copies no names.
-    pub fn has_reachability(&self, known: &Reachability) -> bool {
-        self.unreachable().eq(&known.unreachable) && self.lost().eq(&known.lost)
+    /// A counter that grows with each change of [`reachability`](Self::reachability).
+    pub const fn reachability_changes(&self) -> u64 {
+        self.targets.reachability_changes()
     }
 
     /// Health of the paths to all targets.
@@ -278,23 +266,32 @@ impl Prober {
         self.sweep.iter_mut().for_each(|(_, due)| *due += Duration::from_hours(1));
     }
 
-    fn unreachable(&self) -> impl Iterator<Item = &NodeRef> {
-        self.targets.iter().filter(|(_, target)| !target.is_reachable()).map(|(node, _)| node)
-    }
-
-    fn lost(&self) -> impl Iterator<Item = &NodeRef> {
-        let lost = self.targets.iter().filter(|(_, target)| !target.is_reachable() && target.is_lost());
-        lost.map(|(node, _)| node)
+    /// Applies a change that can make a target reachable or unreachable.
+    fn update_target<T>(
+        &mut self,
+        now: Instant,
+        node: &NodeRef,
+        change: impl FnOnce(&mut Target) -> Option<T>,
+    ) -> Option<T> {
+        self.targets.update(node, |target| {
+            let was_reachable = target.is_reachable();
+            let result = change(target);
+            if target.is_reachable() != was_reachable {
+                self.roles_stale_since.get_or_insert(now);
+            }
+            result
+        })?
     }
 
     fn assign_roles(&mut self, now: Instant) {
-        self.are_roles_stale = false;
+        self.roles_stale_since = None;
         let nodes: Vec<_> = self.targets.iter().map(|(node, target)| (node, target.is_reachable())).collect();
         let roles = roles::assign(&self.this_node, &nodes);
         let has_swept = roles.contains(&Role::Swept);
-        for (target, role) in self.targets.values_mut().zip(roles) {
-            target.set_role(role, now, &self.options);
-        }
+        let mut roles = roles.into_iter();
+        self.targets.update_all(|target| {
+            target.set_role(roles.next().expect("each target has a role"), now, &self.options);
+        });
         // Each node begins at another place.
         let start = || (self.this_node.clone(), now + SWEEP_INTERVAL);
         self.sweep = has_swept.then(|| self.sweep.take().unwrap_or_else(start));
@@ -303,12 +300,10 @@ impl Prober {
     fn advance_sweep(&mut self, now: Instant) {
         let Some((last, due)) = self.sweep.as_mut().filter(|(_, due)| *due <= now) else { return };
         *due = (*due + SWEEP_INTERVAL).max(now);
-        let in_turn = self.targets.range((Excluded(&*last), Unbounded)).chain(&self.targets);
+        let in_turn = self.targets.range((Excluded(&*last), Unbounded)).chain(self.targets.iter());
         let Some((node, _)) = { in_turn }.find(|(_, target)| target.role() == Role::Swept) else { return };
         last.clone_from(node);
-        if let Some(target) = self.targets.get_mut(last) {
-            target.wake(now, &self.options);
-        }
+        self.targets.update(last, |target| target.wake(now, &self.options));
     }
 
     /// Reacts to a change that no notice has announced: looks at other nodes of the cluster, and notifies others.
@@ -321,9 +316,14 @@ impl Prober {
             self.check(now, &notice, false);
             notice
         } else {
-            let of_cluster = self.targets.iter_mut().filter(|(other, _)| other.cluster == *cluster);
-            let samples = of_cluster.map(|(_, target)| target).filter(|target| target.could_show(change));
-            samples.take(SAMPLES).for_each(|target| target.suspect(now, &self.options));
+            let samples = self
+                .targets
+                .iter()
+                .filter(|(other, target)| other.cluster == *cluster && target.could_show(change));
+            let samples: Vec<_> = samples.take(SAMPLES).map(|(sample, _)| sample.clone()).collect();
+            for sample in &samples {
+                self.targets.update(sample, |target| target.suspect(now, &self.options));
+            }
             Notice::Node(node.clone())
         };
         if self.targets[node].role() != Role::Watched {
@@ -331,23 +331,20 @@ impl Prober {
             let receivers = self.targets.keys().filter(|receiver| cluster == own || receiver.cluster == *own);
             self.notices.push(now, notice, receivers.cloned().collect());
         }
-        self.deadline = Some(now);
     }
 
     /// Probes the nodes that a notice is about.
     fn check(&mut self, now: Instant, notice: &Notice, only_unreachable: bool) {
-        let mut targets: Vec<&mut Target> = match notice {
-            Notice::Node(node) => self.targets.get_mut(node).into_iter().collect(),
+        let targets: Vec<_> = match notice {
+            Notice::Node(node) => self.targets.get_key_value(node).into_iter().collect(),
             Notice::Cluster(cluster) => {
-                let of_cluster = self.targets.iter_mut().filter(|(node, _)| node.cluster == *cluster);
-                of_cluster.map(|(_, target)| target).collect()
+                self.targets.iter().filter(|(node, _)| node.cluster == *cluster).collect()
             }
         };
-        targets.retain(|target| !(only_unreachable && target.is_reachable()));
-        let times = spread(now, self.options.fast_interval(), targets.len());
-        for (target, at) in targets.into_iter().zip(times) {
-            target.on_notice(at, &self.options);
-            self.deadline = Some(now);
+        let targets = targets.into_iter().filter(|(_, target)| !(only_unreachable && target.is_reachable()));
+        let nodes: Vec<_> = targets.map(|(node, _)| node.clone()).collect();
+        for (node, at) in nodes.iter().zip(spread(now, self.options.fast_interval(), nodes.len())) {
+            self.targets.update(node, |target| target.on_notice(at, &self.options));
         }
     }
 }

@@ -1,0 +1,172 @@
+//! All targets of a prober, with indexes. So the cost of a probe does not depend on the number of nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
+use std::time::Instant;
+
+use super::target::Target;
+use super::{HealthOptions, Reachability};
+use crate::NodeRef;
+
+/// Targets by node. It can be read as a map; all changes go through its methods, which update the indexes.
+#[derive(Clone, Debug)]
+pub(super) struct Targets {
+    options: HealthOptions,
+    by_node: BTreeMap<NodeRef, Target>,
+    indexes: Indexes,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Indexes {
+    /// The targets that have a [`Target::deadline`].
+    schedule: BTreeSet<(Instant, NodeRef)>,
+    reachability: Reachability,
+    reachability_changes: u64,
+    /// Number of targets that have neither replied nor timed out.
+    new: usize,
+}
+
+/// What the indexes contain about a target. The default is that of an unknown node.
+#[derive(Clone, Copy, Default)]
+struct Indexed {
+    deadline: Option<Instant>,
+    is_unreachable: bool,
+    is_lost: bool,
+    is_new: bool,
+}
+
+impl Deref for Targets {
+    type Target = BTreeMap<NodeRef, Target>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.by_node
+    }
+}
+
+impl Targets {
+    pub(super) fn new(options: HealthOptions) -> Self {
+        Self { options, by_node: BTreeMap::new(), indexes: Indexes::default() }
+    }
+
+    pub(super) fn insert(&mut self, node: NodeRef, target: Target) {
+        let before = self.by_node.get(&node).map(|known| Indexed::of(known, &self.options));
+        self.indexes.replace(&node, before.unwrap_or_default(), Indexed::of(&target, &self.options));
+        self.by_node.insert(node, target);
+    }
+
+    pub(super) fn retain(&mut self, keep: impl Fn(&NodeRef) -> bool) {
+        for (node, target) in self.by_node.extract_if(.., |node, _| !keep(node)) {
+            self.indexes.replace(&node, Indexed::of(&target, &self.options), Indexed::default());
+        }
+    }
+
+    /// Changes one target. `None` for an unknown node.
+    pub(super) fn update<T>(&mut self, node: &NodeRef, change: impl FnOnce(&mut Target) -> T) -> Option<T> {
+        let target = self.by_node.get_mut(node)?;
+        let before = Indexed::of(target, &self.options);
+        let result = change(target);
+        self.indexes.replace(node, before, Indexed::of(target, &self.options));
+        Some(result)
+    }
+
+    /// Changes all targets, in the order of their names.
+    pub(super) fn update_all(&mut self, mut change: impl FnMut(&mut Target)) {
+        for (node, target) in &mut self.by_node {
+            let before = Indexed::of(target, &self.options);
+            change(target);
+            self.indexes.replace(node, before, Indexed::of(target, &self.options));
+        }
+    }
+
+    /// The earliest deadline of a target.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.indexes.schedule.first().map(|(deadline, _)| *deadline)
+    }
+
+    /// The nodes whose deadline is `now` or earlier.
+    pub(super) fn due(&self, now: Instant) -> BTreeSet<NodeRef> {
+        let due = self.indexes.schedule.iter().take_while(|(deadline, _)| *deadline <= now);
+        due.map(|(_, node)| node.clone()).collect()
+    }
+
+    pub(super) const fn reachability(&self) -> &Reachability {
+        &self.indexes.reachability
+    }
+
+    pub(super) const fn reachability_changes(&self) -> u64 {
+        self.indexes.reachability_changes
+    }
+
+    /// Whether a target has neither replied nor timed out.
+    pub(super) const fn has_new(&self) -> bool {
+        self.indexes.new > 0
+    }
+}
+
+impl Indexed {
+    fn of(target: &Target, options: &HealthOptions) -> Self {
+        Self {
+            deadline: target.deadline(options),
+            is_unreachable: !target.is_reachable(),
+            is_lost: !target.is_reachable() && target.is_lost(),
+            is_new: target.is_new(),
+        }
+    }
+}
+
+impl Indexes {
+    fn replace(&mut self, node: &NodeRef, before: Indexed, after: Indexed) {
+        if before.deadline != after.deadline {
+            if let Some(deadline) = before.deadline {
+                self.schedule.remove(&(deadline, node.clone()));
+            }
+            self.schedule.extend(after.deadline.map(|deadline| (deadline, node.clone())));
+        }
+        let Reachability { unreachable, lost } = &mut self.reachability;
+        let sets = [
+            (unreachable, before.is_unreachable, after.is_unreachable),
+            (lost, before.is_lost, after.is_lost),
+        ];
+        for (nodes, _, is_member) in sets.into_iter().filter(|(_, before, after)| before != after) {
+            self.reachability_changes += 1;
+            if is_member {
+                nodes.insert(node.clone());
+            } else {
+                nodes.remove(node);
+            }
+        }
+        self.new = self.new + usize::from(after.is_new) - usize::from(before.is_new);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    use landbridge_kvstore_schema::{ClusterName, ObjectName};
+
+    use super::*;
+
+    #[test]
+    fn the_indexes_follow_a_target_until_it_is_removed() {
+        let (options, start) = (HealthOptions::default(), Instant::now());
+        let node = NodeRef { cluster: ClusterName::new("b").unwrap(), node: ObjectName::new("b1").unwrap() };
+        let mut targets = Targets::new(options);
+        targets.insert(node.clone(), Target::new(Ipv4Addr::LOCALHOST.into(), start, &options));
+        assert!(targets.has_new() && targets.due(start).contains(&node));
+
+        while let Some(now) = targets.deadline().filter(|now| *now < start + Duration::from_secs(6)) {
+            targets.update(&node, |target| {
+                target.check_timeout(now, &options);
+                target.send_if_due(now, &options)
+            });
+            assert!(targets.due(now).is_empty());
+        }
+        assert!(!targets.has_new() && targets.reachability().lost.contains(&node));
+        assert_eq!(targets.reachability_changes(), 2, "first unreachable, then lost");
+
+        targets.retain(|_| false);
+        assert_eq!((targets.reachability(), targets.deadline()), (&Reachability::default(), None));
+    }
+}
