@@ -526,7 +526,7 @@ impl Reconciler {
                 synced_clusters: if is_current {
                     self.mesh.synced_clusters()
                 } else {
-                    status.synced_clusters.clone()
+                    Arc::clone(&status.synced_clusters)
                 },
                 endpoints: u32::try_from(endpoints.len()).unwrap_or(u32::MAX),
                 is_written: self.progress.is_running() && !self.datapath.has_failed_writes(),

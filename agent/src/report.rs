@@ -187,7 +187,7 @@ impl ReportSources {
         NodeReport {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             applied_revision: status.applied_revision,
-            synced: status.synced_clusters,
+            synced: status.synced_clusters.to_vec(),
             paths,
             omitted_paths: BTreeMap::new(),
             endpoints: status.endpoints,

@@ -47,7 +47,7 @@ pub(crate) struct SyncStatus {
     /// Store revision that the maps reflect; 0 before the first pass.
     pub(crate) applied_revision: i64,
     /// Remote clusters whose records are all in the maps.
-    pub(crate) synced_clusters: Vec<ClusterName>,
+    pub(crate) synced_clusters: Arc<[ClusterName]>,
     /// Number of endpoints in the maps.
     pub(crate) endpoints: u32,
     /// Whether the last pass wrote everything.

@@ -12,10 +12,11 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
+use std::sync::Arc;
 
 use landbridge_bpf_maps::NodeNumber;
 use landbridge_kvstore_schema::{
-    ClusterConfig, ClusterId, ClusterName, FailoverReport, IpPrefix, Keyspace, Kind, LocalPod, LocalService,
+    ClusterConfig, ClusterId, ClusterName, FailoverReport, IpPrefix, Keyspace, LocalPod, LocalService,
     NamespacedName, Node, NumericIdentity, ObjectName, cluster_of_config_key,
 };
 
@@ -89,6 +90,8 @@ pub struct Mesh {
     private_keys: PrivateKeys,
     /// The other clusters.
     peers: BTreeMap<ClusterName, Peer>,
+    /// Those that have an ID and all canaries.
+    synced_clusters: Arc<[ClusterName]>,
     pods: BTreeMap<NamespacedName, LocalPod>,
     services: BTreeMap<NamespacedName, LocalService>,
     policies: Policies,
@@ -145,6 +148,7 @@ impl Mesh {
             complete: false,
             was_complete: false,
             peers: BTreeMap::new(),
+            synced_clusters: Arc::default(),
             pods: BTreeMap::new(),
             services: BTreeMap::new(),
             policies: Policies::new(actual),
@@ -345,13 +349,8 @@ impl Mesh {
     }
 
     /// Other clusters whose nodes, identities, IPs and services are all known.
-    pub fn synced_clusters(&self) -> Vec<ClusterName> {
-        const KINDS: [Kind; 4] = [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services];
-        let is_synced = |peer: &Peer| {
-            peer.records.id().is_some() && KINDS.iter().all(|kind| peer.records.synced.contains(kind))
-        };
-        let synced = self.peers.iter().filter(|(_, peer)| self.complete && is_synced(peer));
-        synced.map(|(cluster, _)| cluster.clone()).collect()
+    pub fn synced_clusters(&self) -> Arc<[ClusterName]> {
+        if self.complete { Arc::clone(&self.synced_clusters) } else { Arc::default() }
     }
 
     /// All services of this cluster, with their number of backends in each cluster.

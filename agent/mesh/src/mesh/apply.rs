@@ -138,6 +138,7 @@ impl Mesh {
         self.peer(&cluster).config = decoded.as_ref().ok().cloned().flatten();
         self.policies.forget_resolved();
         self.set_ids();
+        self.update_synced_clusters();
         self.forget_if_empty(&cluster);
         let Some(ClusterConfig { id, .. }) = decoded? else { return Ok(()) };
         match self.cluster_with_id(id, &cluster) {
@@ -163,7 +164,16 @@ impl Mesh {
             synced.remove(&canary.kind);
             self.forget_if_empty(&cluster);
         }
+        self.update_synced_clusters();
         Ok(())
+    }
+
+    fn update_synced_clusters(&mut self) {
+        const KINDS: [Kind; 4] = [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services];
+        let synced = self.peers.iter().filter(|(_, Peer { records, .. })| {
+            records.id().is_some() && KINDS.iter().all(|kind| records.synced.contains(kind))
+        });
+        self.synced_clusters = synced.map(|(cluster, _)| cluster.clone()).collect();
     }
 
     fn apply_local(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {

@@ -357,15 +357,15 @@ fn a_pod_keeps_its_record_while_its_namespace_becomes_global_or_private() {
 fn a_cluster_is_synced_when_all_canaries_exist() {
     let mut mesh = mesh_with_nodes([]);
     for kind in [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services] {
-        assert_eq!(mesh.synced_clusters(), []);
+        assert_eq!(*mesh.synced_clusters(), []);
         put(&mut mesh, &canary("b", kind)).unwrap();
     }
-    assert_eq!(mesh.synced_clusters(), [cluster("b")]);
+    assert_eq!(*mesh.synced_clusters(), [cluster("b")]);
     mesh.set_complete(false);
-    assert_eq!(mesh.synced_clusters(), []);
+    assert_eq!(*mesh.synced_clusters(), []);
     mesh.set_complete(true);
     delete(&mut mesh, &config("b"));
-    assert_eq!(mesh.synced_clusters(), []);
+    assert_eq!(*mesh.synced_clusters(), []);
 }
 
 #[test]
