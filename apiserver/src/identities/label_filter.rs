@@ -4,7 +4,7 @@
 //! expression that matches the start of a label's key. `!` before it excludes labels (Cilium, "Limiting
 //! Identity-Relevant Labels").
 
-use regex::Regex;
+use regex::{Regex, RegexSet};
 
 /// Source of labels that come from Kubernetes.
 pub(super) const SOURCE: &str = "k8s";
@@ -40,9 +40,11 @@ const DEFAULT: [&str; 20] = [
 ];
 
 /// The default patterns of Cilium 1.20, and those of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct LabelFilter {
     patterns: Vec<Pattern>,
+    /// Finds all matching `patterns` in one search.
+    set: RegexSet,
     /// Whether labels without a matching pattern are excluded.
     is_inclusive: bool,
 }
@@ -54,13 +56,19 @@ struct Pattern {
     key: Regex,
 }
 
+impl PartialEq for LabelFilter {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.patterns, self.is_inclusive) == (&other.patterns, other.is_inclusive)
+    }
+}
+
+impl Eq for LabelFilter {}
+
 impl PartialEq for Pattern {
     fn eq(&self, other: &Self) -> bool {
         (self.excludes, self.key.as_str()) == (other.excludes, other.key.as_str())
     }
 }
-
-impl Eq for Pattern {}
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid pattern {pattern:?}: {reason}")]
@@ -85,7 +93,7 @@ impl LabelFilter {
     /// [`InvalidPattern`] for the first invalid one.
     pub fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Result<Self, InvalidPattern> {
         let default = DEFAULT.into_iter().map(Pattern::parse);
-        let mut filter = Self { patterns: default.collect::<Result<_, _>>()?, is_inclusive: false };
+        let (mut all, mut is_inclusive) = (default.collect::<Result<Vec<_>, _>>()?, false);
         for text in patterns.into_iter().filter(|text| !text.is_empty()) {
             let (source, key) = text.split_once(':').unwrap_or((SOURCE, text));
             if !matches!(source, SOURCE | RESERVED) {
@@ -93,12 +101,17 @@ impl LabelFilter {
                 return Err(InvalidPattern { pattern: text.to_owned(), reason });
             }
             let pattern = Pattern::parse(key)?;
-            filter.is_inclusive |= !pattern.excludes;
+            is_inclusive |= !pattern.excludes;
             if source == SOURCE {
-                filter.patterns.push(pattern);
+                all.push(pattern);
             }
         }
-        Ok(filter)
+        let keys = || all.iter().map(|pattern| pattern.key.as_str());
+        let set = RegexSet::new(keys()).map_err(|error| InvalidPattern {
+            pattern: keys().skip(DEFAULT.len()).collect::<Vec<_>>().join(" "),
+            reason: error.to_string(),
+        })?;
+        Ok(Self { patterns: all, set, is_inclusive })
     }
 
     /// Whether a label with this key is part of the identity.
@@ -107,7 +120,7 @@ impl LabelFilter {
     /// shortest match that excludes it.
     pub fn is_relevant(&self, key: &str) -> bool {
         let (mut included, mut excluded) = (0, 0);
-        for pattern in &self.patterns {
+        for pattern in self.set.matches(key).into_iter().map(|index| &self.patterns[index]) {
             let Some(found) = pattern.key.find(key) else { continue };
             if !pattern.excludes {
                 included = included.max(found.end());

@@ -484,8 +484,7 @@ impl Publication {
         };
         let Some(host_ip) = host.internal_ip() else { return }; // already a problem of the node
         for address in &pod.addresses {
-            let owner = self.owner(address);
-            if let Some(owner) = owner.filter(|owner| owner.name != pod.name) {
+            if let Some(owner) = self.other_owner(address, pod) {
                 let (name, owner) = (&pod.name, &owner.name);
                 records.problems.push(format!("pod {name} has address {address}, which pod {owner} uses"));
             } else {
@@ -495,16 +494,19 @@ impl Publication {
         }
     }
 
-    /// Returns the pod that gets the traffic of an address: the first one that is not terminating.
-    fn owner(&self, address: &IpAddr) -> Option<&Arc<Pod>> {
-        let pods = self.addresses.get(address);
-        let reachable = pods.filter(|pod| {
-            let has_identity =
-                self.labels(&self.objects, pod).is_ok_and(|labels| self.identities.number(&labels).is_some());
-            let node = pod.node.as_ref().and_then(|node| self.objects.nodes.get(node));
+    /// Returns the pod that gets the traffic of an address instead of `pod`. The first one that is not terminating gets it.
+    fn other_owner(&self, address: &IpAddr, pod: &Pod) -> Option<&Arc<Pod>> {
+        fn rank(pod: &Pod) -> (bool, &NamespacedName) {
+            (pod.readiness.terminating, &pod.name)
+        }
+        let earlier = self.addresses.get(address).filter(|other| rank(other) < rank(pod));
+        let reachable = earlier.filter(|other| {
+            let labels = self.labels(&self.objects, other);
+            let has_identity = labels.is_ok_and(|labels| self.identities.number(&labels).is_some());
+            let node = other.node.as_ref().and_then(|node| self.objects.nodes.get(node));
             has_identity && node.is_some_and(|node| node.internal_ip().is_some())
         });
-        reachable.min_by_key(|pod| (pod.readiness.terminating, &pod.name))
+        reachable.min_by(|one, other| rank(one).cmp(&rank(other)))
     }
 
     fn service_records(&self, name: &NamespacedName, records: &mut Records) {
