@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use kube::Client;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -47,8 +47,8 @@ pub use load_balancer_ips::LoadBalancerAssigner;
 pub use node_cidrs::assign_node_cidrs;
 pub use policy_status::report_service_policies;
 
-/// Publish after this time without a change, because a rollout changes many objects at once.
-const DEBOUNCE_TIME: Duration = Duration::from_millis(5);
+/// Shortest time between two versions of the objects. A single change does not wait, and those of a rollout are written together.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
 /// How often old errors are removed from the problems.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -87,25 +87,19 @@ impl KubernetesWatcher {
         let mut events = kinds::watch_all(&client);
         let mut expiry = interval(EXPIRY_INTERVAL);
         expiry.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut next_version, mut is_waiting) = (Instant::now(), false);
         loop {
             tokio::select! {
-                Some(event) = events.next() => {
-                    self.observe(event);
-                    // Objects that arrive together are published together.
-                    let pause = sleep(DEBOUNCE_TIME);
-                    tokio::pin!(pause);
-                    while let Some(event) = tokio::select! {
-                        biased;
-                        event = events.next() => event,
-                        () = &mut pause => None,
-                    } {
-                        self.observe(event);
-                    }
-                }
+                Some(event) = events.next() => self.observe(event),
                 Ok(()) = prune.changed() => self.observed.prune(Instant::now()),
                 _ = expiry.tick() => self.observed.expire(Instant::now()),
+                () = sleep_until(next_version.into()), if is_waiting => {}
             }
-            self.publish();
+            is_waiting = Instant::now() < next_version;
+            if !is_waiting {
+                self.publish();
+                next_version = Instant::now() + PUBLISH_INTERVAL;
+            }
         }
     }
 
