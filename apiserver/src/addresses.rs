@@ -1,13 +1,16 @@
 //! Addresses of clusters, and checks that no two clusters share one.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod by_cluster;
+
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use landbridge_kvstore_schema::{
-    AddressRange, AddressType, ClusterName, IpPrefix, Ipv4Prefix, Ipv6Prefix, Node, NodeAddress, Peer,
+    AddressRange, AddressType, IpPrefix, Ipv4Prefix, Ipv6Prefix, Node, NodeAddress, Peer,
 };
 
+pub use self::by_cluster::AddressesByCluster;
 use crate::load_balancer_pool::LoadBalancerPool;
 use crate::objects::Objects;
 
@@ -39,9 +42,6 @@ pub struct Addresses {
     /// Underlay addresses of its nodes.
     pub nodes: BTreeSet<IpAddr>,
 }
-
-/// Addresses by cluster, including this one.
-pub type AddressesByCluster = BTreeMap<ClusterName, Arc<Addresses>>;
 
 impl Addresses {
     /// CIDRs of a peer. Its nodes are in [`NodeOwners`](crate::peers::node_owners::NodeOwners).
@@ -75,9 +75,9 @@ impl Addresses {
             let other: BTreeSet<_> = other.iter().collect();
             cidrs.iter().filter(|cidr| !other.contains(cidr)).copied().collect::<Vec<_>>()
         };
-        let (mut changed, none) = (Self::default(), Arc::default());
+        let (mut changed, none) = (Self::default(), Self::default());
         for (one, other) in [(before, after), (after, before)] {
-            for (cluster, one) in one {
+            for (cluster, one) in one.iter() {
                 let other = other.get(cluster).unwrap_or(&none);
                 if one != other {
                     changed.pod_cidrs.extend(missing(&one.pod_cidrs, &other.pod_cidrs));

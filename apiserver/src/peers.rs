@@ -206,13 +206,12 @@ impl PeerWatchers {
         let objects = self.context.objects.borrow().clone();
         let nodes = nodes.records.values();
         let local = Addresses::of_local_cluster(&self.context.cidrs, objects.as_deref(), nodes);
-        let clusters = peers.records.iter();
-        let clusters = clusters.map(|(name, peer)| (name.clone(), Arc::new(Addresses::of_peer(peer))));
+        let clusters = peers.records.iter().map(|(name, peer)| (name.clone(), Addresses::of_peer(peer)));
         let local_name = self.context.origin.keyspace.cluster.clone();
-        let clusters: AddressesByCluster = clusters.chain([(local_name, Arc::new(local))]).collect();
+        let clusters: BTreeMap<_, _> = clusters.chain([(local_name, local)]).collect();
         // With the same pointer, the comparison of rules is cheap.
-        if clusters != *self.clusters {
-            self.clusters = Arc::new(clusters);
+        if clusters != **self.clusters {
+            self.clusters = Arc::new(clusters.into());
         }
         for (name, peer) in &peers.records {
             let rules = match self.admission_rules(name, peer) {

@@ -225,10 +225,7 @@ impl AdmissionRules {
 
     /// Checks that no other cluster uses an address of `range`.
     fn check_unused(&self, field: &'static str, range: &IpPrefix) -> Result<(), Refusal> {
-        let clusters = self.clusters.iter();
-        let mut overlaps =
-            clusters.filter_map(|(cluster, addresses)| Some((cluster, addresses.find_overlap(range)?)));
-        let overlap = overlaps.find(|(cluster, _)| **cluster != self.origin.keyspace.cluster);
+        let overlap = self.clusters.find_overlap(range, &self.origin.keyspace.cluster);
         overlap.map_or(Ok(()), |(cluster, used)| {
             Err(Refusal::AddressInUse { field, range: *range, used, cluster: cluster.clone() })
         })

@@ -30,14 +30,11 @@ pub(crate) fn lyon() -> AdmissionRules {
     AdmissionRules {
         origin: origin("lyon", 2),
         pod_cidrs: ranges(&["10.2.0.0/16", "10.22.0.0/16"]),
-        clusters: Arc::new(
-            [
-                (cluster("lyon"), addresses(&["10.2.0.0/16", "10.22.0.0/16"], &[], &[]).into()),
-                (cluster("paris"), addresses(&["10.1.0.0/16"], &["10.96.0.0/16"], &["172.30.1.1"]).into()),
-                (cluster("nice"), addresses(&["10.3.0.0/16"], &[], &[]).into()),
-            ]
-            .into(),
-        ),
+        clusters: Arc::new(AddressesByCluster::from(BTreeMap::from([
+            (cluster("lyon"), addresses(&["10.2.0.0/16", "10.22.0.0/16"], &[], &[])),
+            (cluster("paris"), addresses(&["10.1.0.0/16"], &["10.96.0.0/16"], &["172.30.1.1"])),
+            (cluster("nice"), addresses(&["10.3.0.0/16"], &[], &[])),
+        ]))),
         node_owners: owners("nice", "172.30.3.1"),
     }
 }
@@ -45,8 +42,9 @@ pub(crate) fn lyon() -> AdmissionRules {
 /// The rules for lyon after paris got another node.
 pub(crate) fn with_node_of_paris(node: &str) -> AdmissionRules {
     let mut rules = lyon();
-    let paris = Arc::make_mut(&mut rules.clusters).get_mut(&cluster("paris")).unwrap();
-    Arc::make_mut(paris).nodes.insert(node.parse().unwrap());
+    let mut clusters = BTreeMap::clone(&rules.clusters);
+    clusters.get_mut(&cluster("paris")).unwrap().nodes.insert(node.parse().unwrap());
+    rules.clusters = Arc::new(clusters.into());
     rules
 }
 
