@@ -112,7 +112,7 @@ async fn watch_peers(
         is_purge_due: true,
         clusters: Arc::default(),
         node_owners: Arc::default(),
-        known_peers: BTreeSet::new(),
+        peers: None,
         may_write: watch::Sender::new(false),
         peer_count: watch::Sender::new(0),
     };
@@ -155,8 +155,8 @@ struct PeerWatchers {
     is_purge_due: bool,
     clusters: Arc<AddressesByCluster>,
     node_owners: Arc<NodeOwners>,
-    /// The peers for which `node_owners` was computed.
-    known_peers: BTreeSet<ClusterName>,
+    /// The peers for which rules and owners were computed. `None` if they have to be computed again.
+    peers: Option<Arc<Records<ClusterName, Peer>>>,
     /// Whether the watchers write to the local store.
     may_write: watch::Sender<bool>,
     /// For the [`Pace`] of the watchers.
@@ -180,7 +180,7 @@ impl Drop for RunningWatcher {
 }
 
 impl PeerWatchers {
-    /// Starts, updates and stops watchers, so that there is one for each peer.
+    /// Brings watchers and copies up to date. Without changes, it does little.
     async fn reconcile(
         &mut self,
         peers: &Arc<Records<ClusterName, Peer>>,
@@ -189,6 +189,26 @@ impl PeerWatchers {
         if let Some((name, _)) = self.running.iter().find(|(_, running)| running.task.is_finished()) {
             bail!("the watcher of cluster {name} ended unexpectedly");
         }
+        let has_new_peers =
+            self.peers.replace(Arc::clone(peers)).is_none_or(|known| !Arc::ptr_eq(&known, peers));
+        if has_new_peers {
+            self.stop_outdated(peers).await;
+            self.peer_count.send_replace(peers.records.len());
+        }
+        let has_new_owners = self.update_node_owners(&peers.records, has_new_peers);
+        let objects = self.context.objects.borrow().clone();
+        let local =
+            Addresses::of_local_cluster(&self.context.cidrs, objects.as_deref(), nodes.records.values());
+        let has_new_addresses = self.clusters.get(&self.context.origin.keyspace.cluster) != Some(&local);
+        if has_new_peers || has_new_owners || has_new_addresses {
+            self.update_watchers(peers, local);
+        }
+        self.purge_former_peers(peers).await;
+        Ok(())
+    }
+
+    /// Stops the watchers of former peers, and of those that need another connection.
+    async fn stop_outdated(&mut self, peers: &Records<ClusterName, Peer>) {
         let is_current = |name: &ClusterName, running: &RunningWatcher| {
             peers.records.get(name).is_some_and(|peer| connection(peer) == connection(&running.peer))
         };
@@ -201,11 +221,10 @@ impl PeerWatchers {
             let _ = (&mut running.task).await;
             self.is_purge_due |= !peers.records.contains_key(&name);
         }
-        self.peer_count.send_replace(peers.records.len());
-        self.update_node_owners(&peers.records);
-        let objects = self.context.objects.borrow().clone();
-        let nodes = nodes.records.values();
-        let local = Addresses::of_local_cluster(&self.context.cidrs, objects.as_deref(), nodes);
+    }
+
+    /// Gives each peer a watcher with current rules. `local` are the addresses of this cluster.
+    fn update_watchers(&mut self, peers: &Records<ClusterName, Peer>, local: Addresses) {
         let clusters = peers.records.iter().map(|(name, peer)| (name.clone(), Addresses::of_peer(peer)));
         let local_name = self.context.origin.keyspace.cluster.clone();
         let clusters: BTreeMap<_, _> = clusters.chain([(local_name, local)]).collect();
@@ -233,7 +252,6 @@ impl PeerWatchers {
                 self.running.insert(name.clone(), running);
             }
         }
-        self.purge_former_peers(peers).await;
         let states: BTreeMap<_, _> =
             self.running.iter().map(|(name, running)| (name.clone(), running.state.clone())).collect();
         self.states.send_if_modified(|current| {
@@ -242,7 +260,6 @@ impl PeerWatchers {
             *current = states;
             is_changed
         });
-        Ok(())
     }
 
     /// Reads the owners of node addresses from the copies. The publisher before this one has decided about them.
@@ -265,21 +282,20 @@ impl PeerWatchers {
         }
         let now = Instant::now();
         self.node_owners = Arc::new(NodeOwners::default().update(&copied, now).update(&known, now));
-        self.known_peers.clear();
+        self.peers = None;
     }
 
-    /// Gives each node address to the peer that has published it first.
-    fn update_node_owners(&mut self, peers: &BTreeMap<ClusterName, Peer>) {
+    /// Gives each node address to the peer that has published it first. Returns whether the owners have changed.
+    fn update_node_owners(&mut self, peers: &BTreeMap<ClusterName, Peer>, has_new_peers: bool) -> bool {
         let now = Instant::now();
-        let mut is_new = !self.known_peers.iter().eq(peers.keys()) || self.node_owners.is_update_due(now);
+        let mut is_new = has_new_peers || self.node_owners.is_update_due(now);
         for running in self.running.values_mut() {
             is_new |= running.claimed_nodes.has_changed().unwrap_or(false);
             running.claimed_nodes.mark_unchanged();
         }
         if !is_new {
-            return;
+            return false;
         }
-        self.known_peers = peers.keys().cloned().collect();
         let claims = peers.iter().map(|(name, peer)| {
             let claimed = self.running.get(name).and_then(|running| running.claimed_nodes.borrow().clone());
             // Before its first list, a peer has what it had before.
@@ -287,9 +303,11 @@ impl PeerWatchers {
             (name.clone(), claimed.unwrap_or_else(known))
         });
         let owners = self.node_owners.update(&claims.collect(), now);
-        if owners != *self.node_owners {
+        let is_changed = owners != *self.node_owners;
+        if is_changed {
             self.node_owners = Arc::new(owners);
         }
+        is_changed
     }
 
     fn cluster_id(&self, peer: &Peer) -> Result<ClusterId, InvalidClusterId> {
