@@ -39,7 +39,7 @@ use landbridge_kvstore_schema::{
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval_at};
 use tracing::warn;
 
 pub(crate) use self::purge::mirrored_clusters;
@@ -115,9 +115,10 @@ async fn watch_peers(
         peers: None,
         may_write: watch::Sender::new(false),
         peer_count: watch::Sender::new(0),
+        start: tokio::time::Instant::now(),
     };
-    let mut ticks = interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = interval_at(watchers.start, CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         let latest = (peers.borrow_and_update().clone(), nodes.borrow_and_update().clone());
         let (Some(latest_peers), Some(latest_nodes)) = latest else { bail!(PEERS_NOT_WATCHED) };
@@ -161,6 +162,7 @@ struct PeerWatchers {
     may_write: watch::Sender<bool>,
     /// For the [`Pace`] of the watchers.
     peer_count: watch::Sender<usize>,
+    start: tokio::time::Instant,
 }
 
 /// The task of a [`PeerWatcher`]. Dropping it aborts the task.
@@ -337,7 +339,8 @@ impl PeerWatchers {
         });
         let task = match client {
             Ok(client) => {
-                let pace = Pace(self.peer_count.subscribe());
+                let pace =
+                    Pace { peer_count: self.peer_count.subscribe(), start: self.start, peer_id: peer.id };
                 let renewal = Renewal {
                     cluster: self.context.origin.keyspace.cluster.clone(),
                     peer: name.clone(),
@@ -358,6 +361,7 @@ impl PeerWatchers {
                     peer_store: client.clone(),
                     may_write: self.may_write.subscribe(),
                     state: state_sender.clone(),
+                    pace: pace.clone(),
                 };
                 let watcher = PeerWatcher {
                     name: name.clone(),

@@ -45,7 +45,7 @@ impl EndpointUpdater {
             {
                 warn!(cluster = %self.peer, error = chain(&error), "cannot update the addresses and the CA of a peer's store");
             }
-            sleep_until(started + self.pace.check_interval()).await;
+            sleep_until(self.pace.next_check(started)).await;
         }
     }
 

@@ -1,35 +1,59 @@
-//! How often the stores of peers are polled. With many peers, each is polled less often, so that an idle apiserver stays idle.
+//! When the stores of peers are polled, so that an idle apiserver stays idle.
 //!
-//! Records do not wait for this: watches deliver them.
+//! - With many peers, each is polled less often. Records do not wait for this: watches deliver them.
+//! - Requests are sent at whole seconds since the start. A wake-up of the process costs more than a request.
+//! - The ID of a peer decides in which second of an interval it has its turn. So about [`GROUP_LEN`] peers share a second.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// The shortest time between two probes of a peer's store.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two checks of a peer's config, addresses and certificates.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The shortest time after which a watch without events is asked for its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 /// A renewal needs two checks. The shortest certificates, of 10 minutes, leave 200 s for it.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+const MAX_INTERVAL: Duration = Duration::from_mins(1);
 /// The intervals become longer with each group of this many peers.
 const GROUP_LEN: usize = 25;
 
-/// Computes the intervals from the current number of peers.
+/// Computes the times of requests to one peer.
 #[derive(Clone, Debug)]
-pub(super) struct Pace(pub watch::Receiver<usize>);
+pub(super) struct Pace {
+    pub peer_count: watch::Receiver<usize>,
+    /// The same for all peers.
+    pub start: Instant,
+    pub peer_id: u16,
+}
 
 impl Pace {
-    pub(super) fn probe_interval(&self) -> Duration {
-        PROBE_INTERVAL.saturating_mul(self.groups())
+    /// The time of the next probe, if the last one began at `last`.
+    pub(super) fn next_probe(&self, last: Instant) -> Instant {
+        self.next_turn(last, self.stretched(PROBE_INTERVAL))
     }
 
-    pub(super) fn check_interval(&self) -> Duration {
-        CHECK_INTERVAL.saturating_mul(self.groups()).min(MAX_CHECK_INTERVAL)
+    /// Likewise for checks.
+    pub(super) fn next_check(&self, last: Instant) -> Instant {
+        self.next_turn(last, self.stretched(CHECK_INTERVAL))
     }
 
-    fn groups(&self) -> u32 {
-        u32::try_from(self.0.borrow().div_ceil(GROUP_LEN).max(1)).unwrap_or(u32::MAX)
+    pub(super) fn progress_interval(&self) -> Duration {
+        self.stretched(PROGRESS_INTERVAL)
+    }
+
+    fn stretched(&self, interval: Duration) -> Duration {
+        let groups = self.peer_count.borrow().div_ceil(GROUP_LEN).max(1);
+        interval.saturating_mul(u32::try_from(groups).unwrap_or(u32::MAX)).min(MAX_INTERVAL)
+    }
+
+    /// The first turn after `last`. It is at most `interval` later, which has whole seconds.
+    fn next_turn(&self, last: Instant, interval: Duration) -> Instant {
+        let (second, interval) = (last.duration_since(self.start).as_secs(), interval.as_secs());
+        let since_turn = (second + u64::from(self.peer_id)) % interval;
+        self.start + Duration::from_secs(second + interval - since_turn)
     }
 }
 
@@ -37,12 +61,28 @@ impl Pace {
 mod tests {
     use super::*;
 
+    fn pace(peers: usize, peer_id: u16, start: Instant) -> Pace {
+        Pace { peer_count: watch::channel(peers).1, start, peer_id }
+    }
+
     #[test]
     fn many_peers_are_polled_less_often() {
+        let start = Instant::now();
         let seconds = [0, 25, 26, 250].map(|peers| {
-            let pace = Pace(watch::channel(peers).1);
-            (pace.probe_interval().as_secs(), pace.check_interval().as_secs())
+            let pace = pace(peers, 0, start);
+            [pace.next_probe(start) - start, pace.next_check(start) - start, pace.progress_interval()]
+                .map(|interval| interval.as_secs())
         });
-        assert_eq!(seconds, [(1, 10), (1, 10), (2, 20), (10, 60)]);
+        assert_eq!(seconds, [[1, 10, 15], [1, 10, 15], [2, 20, 30], [10, 60, 60]]);
+    }
+
+    #[test]
+    fn peers_take_turns_at_whole_seconds() {
+        let start = Instant::now();
+        let last = start + Duration::from_millis(100_300);
+        let turns: Vec<_> = (1..=250).map(|id| pace(250, id, start).next_probe(last) - start).collect();
+        for second in (101..=110).map(Duration::from_secs) {
+            assert_eq!(turns.iter().filter(|turn| **turn == second).count(), GROUP_LEN, "{second:?}");
+        }
     }
 }

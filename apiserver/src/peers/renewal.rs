@@ -76,7 +76,7 @@ impl Renewal {
             }
             is_failing = result.is_err();
             if !self.may_have_request {
-                next = started + self.pace.check_interval();
+                next = self.pace.next_check(started);
             }
         }
     }

@@ -17,10 +17,13 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::warn;
 
 use super::admission::{admit_drains, admit_wanted_labels};
+use super::pace::Pace;
 use super::state::PeerState;
 
 /// Pause after a failed write, and before a new attempt to read a peer with too many keys.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Wanted labels are not urgent, so their watch is seldom asked for its progress.
+const LABELS_PROGRESS_INTERVAL: Duration = Duration::from_mins(2);
 /// The feed reads one key, and others that begin with its name.
 const MAX_KEYS: usize = 100;
 
@@ -38,6 +41,7 @@ pub(super) struct RecordCopier {
     /// Whether this replica writes the copies, because it holds the publisher lock.
     pub may_write: watch::Receiver<bool>,
     pub state: watch::Sender<PeerState>,
+    pub pace: Pace,
 }
 
 impl RecordCopier {
@@ -59,10 +63,11 @@ impl RecordCopier {
             Record::Drains => Drains::key().to_string(),
             Record::WantedLabels => WantedLabels::key().to_string(),
         };
-        let mut feed = match kind {
-            Record::Drains => self.peer_store.feed_with_limit(&key, MAX_KEYS),
-            Record::WantedLabels => self.peer_store.quiet_feed(&key, MAX_KEYS),
+        let silence = match kind {
+            Record::Drains => self.pace.progress_interval(),
+            Record::WantedLabels => LABELS_PROGRESS_INTERVAL,
         };
+        let mut feed = self.peer_store.quiet_feed(&key, MAX_KEYS, silence);
         let mut may_write = self.may_write.clone();
         let mut retries = interval(RETRY_INTERVAL);
         retries.set_missed_tick_behavior(MissedTickBehavior::Delay);

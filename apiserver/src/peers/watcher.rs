@@ -19,7 +19,7 @@ mod records;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, Creation, FeedEvent, KvClient};
@@ -27,7 +27,7 @@ use landbridge_kvstore_schema::{
     ClusterConfig, ClusterName, Keyspace, cluster_config_key, rfc3339, synced_prefix,
 };
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{info, warn};
 
 use self::records::{ListState, PeerRecords, TooManyRecords};
@@ -70,7 +70,7 @@ impl PeerWatcher {
         loop {
             let started = Instant::now();
             let result = self.peer_store.probe().await;
-            let now = Instant::now();
+            let now = Instant::now().into_std();
             self.state.send_modify(|state| match &result {
                 Ok(probe) => {
                     if state.outage.take().is_some() {
@@ -89,8 +89,8 @@ impl PeerWatcher {
                     state.outage = Some(Outage { since, message });
                 }
             });
-            let interval = if result.is_ok() { self.pace.probe_interval() } else { PROBE_INTERVAL };
-            sleep_until((started + interval).into()).await;
+            let next = if result.is_ok() { self.pace.next_probe(started) } else { started + PROBE_INTERVAL };
+            sleep_until(next).await;
         }
     }
 
@@ -189,13 +189,13 @@ impl PeerWatcher {
     async fn copy_records(&self, config: &ClusterConfig) {
         let (mut rules, mut may_write) = (self.rules.clone(), self.may_write.clone());
         let mut records = PeerRecords::new(Mirror::new(rules.borrow_and_update().clone()), config);
-        let mut feed = self.peer_store.feed_with_limit(STATE_PREFIX, MAX_RECORDS);
+        let mut feed = self.peer_store.quiet_feed(STATE_PREFIX, MAX_RECORDS, self.pace.progress_interval());
         let mut ticks = interval(RETRY_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut config_read, started) = (Instant::now(), Instant::now());
         self.set_phase(Phase::Syncing { waiting_for: "the list of its records".to_owned() });
         loop {
-            let next_config_read = config_read + self.pace.check_interval();
+            let next_config_read = self.pace.next_check(config_read);
             tokio::select! {
                 event = feed.next() => {
                     let Some(event) = event else { return };
@@ -214,7 +214,7 @@ impl PeerWatcher {
                     if changed.is_err() { return }
                     records.needs_full_sync |= *may_write.borrow_and_update();
                 }
-                () = sleep_until(next_config_read.into()) => {
+                () = sleep_until(next_config_read) => {
                     config_read = Instant::now();
                     match self.read_config().await {
                         Err(ConfigError::Unavailable(_)) => {} // the probe reports the reason

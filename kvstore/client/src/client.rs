@@ -336,10 +336,10 @@ impl KvClient {
         feed::start(self.clone(), prefix, feed::SILENCE, max_keys)
     }
 
-    /// Like [`KvClient::feed_with_limit`], for keys that are not urgent: it notices a silent interruption only after minutes,
-    /// and so sends fewer requests.
-    pub fn quiet_feed(&self, prefix: &str, max_keys: usize) -> Feed {
-        feed::start(self.clone(), prefix, 8 * feed::SILENCE, max_keys)
+    /// Like [`KvClient::feed_with_limit`], but it asks for progress only after `silence` without events. So it sends fewer
+    /// requests, and notices a stalled watch later. A broken connection is noticed as soon as with other feeds.
+    pub fn quiet_feed(&self, prefix: &str, max_keys: usize, silence: Duration) -> Feed {
+        feed::start(self.clone(), prefix, silence, max_keys)
     }
 
     /// Like [`KvClient::feed`], with [`FeedEvent::Progress`](crate::FeedEvent::Progress) after each
