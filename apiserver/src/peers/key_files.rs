@@ -107,11 +107,12 @@ impl KeyFiles {
         if cas.len() > MAX_CAS {
             return Err(CertificateError::Malformed.into());
         }
-        cas.first().ok_or(CertificateError::Malformed)?.check_ca(now)?;
+        let used = cas.first().ok_or(CertificateError::Malformed)?;
         let text: String = cas.iter().map(Certificate::pem).collect();
         if text == read_text(&self.of(peer).ca)? {
             return Ok(None);
         }
+        used.check_ca(now)?;
         let path = self.dir.join(peer.as_str()).join(NEW_CA);
         write_private(&path, text.as_bytes())?;
         Ok(Some(path))
