@@ -76,6 +76,8 @@ use crate::store::{LocalRecords, StoreMembers, StoreSpace};
 /// Time for calls to end when the apiserver stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the key files are compared with the peers, besides after a change of those.
+const KEYS_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 const ENDPOINTS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub struct AdminContext {
@@ -165,10 +167,16 @@ pub async fn publish_store_endpoints(context: Arc<AdminContext>) {
 
 /// Deletes peers and readers that were not confirmed in time, and completes shifts of traffic, until the future is dropped.
 pub async fn remove_expired(context: Arc<AdminContext>) {
-    let mut ticks = interval(EXPIRY_CHECK_INTERVAL);
+    let [mut ticks, mut key_checks] = [EXPIRY_CHECK_INTERVAL, KEYS_CHECK_INTERVAL].map(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    key_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut peers = context.records.peers.clone();
     loop {
-        ticks.tick().await;
+        let checks_keys = tokio::select! {
+            _ = ticks.tick() => false,
+            _ = key_checks.tick() => true,
+            Ok(()) = peers.changed() => true,
+        };
         let now = SystemTime::now();
         if *context.is_publisher.borrow()
             && let Err(error) = context.remove_expired(now).await
@@ -186,7 +194,7 @@ pub async fn remove_expired(context: Arc<AdminContext>) {
             warn!(error = chain(&error), "cannot complete a shift of traffic");
         }
         // Each replica has its own files.
-        if let Err(error) = context.remove_abandoned_keys(now) {
+        if checks_keys && let Err(error) = context.remove_abandoned_keys(now) {
             warn!(error = chain(&error), "cannot remove keys of former peers");
         }
     }

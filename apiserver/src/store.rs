@@ -1,7 +1,7 @@
 //! The store of this cluster. It is embedded, but the apiserver connects to it like any other client.
 //!
 //! ```text
-//! Server (embedded) ◄── mTLS ── KvClient (admin-<cluster>) ──► LocalRecords: peers, readers, nodes
+//! Server (embedded) ◄── mTLS ── KvClient (admin-<cluster>) ──► LocalRecords: peers, readers, nodes, …
 //!     ▲                                                            │
 //!     └───────────────────── access rules ◄── users ───────────────┘
 //! ```
@@ -24,7 +24,8 @@ use anyhow::{Context, bail, ensure};
 use landbridge_daemon::{Tasks, chain};
 use landbridge_kvstore_client::{ClientOptions, KeyValue, KvClient};
 use landbridge_kvstore_schema::{
-    ClusterName, Grantee, Keyspace, Kind, LandbridgeRecord, Node, ObjectName, Origin, Peer, RecordName,
+    ClientTraffic, ClusterName, Drains, Grantee, Invite, Keyspace, Kind, LandbridgeRecord, Node, ObjectName,
+    Origin, Peer, RecordName,
 };
 use landbridge_kvstore_server::engine::{ClusterState, EngineOptions, has_running_cluster};
 use landbridge_kvstore_server::{
@@ -35,7 +36,7 @@ use tokio::time::timeout;
 
 pub use cluster::{Removed, ReplicaOptions, StoreMembers};
 pub use isolation::{ISOLATION, Isolation};
-pub use records::{RecordView, Records, wait_for_records};
+pub use records::{RecordView, Records, has_record, wait_for_records};
 pub use space::StoreSpace;
 
 use self::age::skip_lost_revisions;
@@ -44,7 +45,7 @@ use self::cluster::{
     wait_for_majority,
 };
 use self::isolation::follow_isolation;
-use self::records::watch_records;
+use self::records::spawn_view;
 use self::space::{HISTORY, keep_space};
 use crate::pki::CertificateFiles;
 use crate::users::{Admission, access_rules};
@@ -237,6 +238,10 @@ pub struct LocalRecords {
     pub readers: RecordView<ClusterName, Grantee>,
     /// Nodes of this cluster.
     pub nodes: RecordView<ObjectName, Node>,
+    /// This and the next two are by key. They show when something expires, without a request to the store.
+    pub invites: RecordView<String, Invite>,
+    pub drains: RecordView<String, Drains>,
+    pub client_traffic: RecordView<String, ClientTraffic>,
 }
 
 impl LocalRecords {
@@ -248,33 +253,25 @@ impl LocalRecords {
         access: watch::Sender<AccessRules>,
         tasks: &mut Tasks,
     ) -> Self {
-        let (peer_sender, peers) = watch::channel(None);
-        let (reader_sender, readers) = watch::channel(None);
-        let (node_sender, nodes) = watch::channel(None);
         let cluster = origin.keyspace.cluster.clone();
-
-        let watch_peers =
-            watch_records(client.clone(), Peer::prefix().to_string(), decode_by_cluster, peer_sender);
-        tasks.spawn_cancellable("peer records", async {
-            watch_peers.await;
-            Ok(())
-        });
-        let watch_readers =
-            watch_records(client.clone(), Grantee::prefix().to_string(), decode_by_cluster, reader_sender);
-        tasks.spawn_cancellable("reader records", async {
-            watch_readers.await;
-            Ok(())
-        });
-        let prefix = Keyspace::state(cluster.clone()).watch_prefix(Kind::Nodes).to_string();
+        let nodes = Keyspace::state(cluster.clone()).watch_prefix(Kind::Nodes);
         let origin = origin.clone();
-        let decode = move |record: &KeyValue| decode_node(&origin, record);
-        let watch_nodes = watch_records(client.clone(), prefix, decode, node_sender);
-        tasks.spawn_cancellable("node records", async {
-            watch_nodes.await;
-            Ok(())
-        });
-
-        let records = Self { peers, readers, nodes };
+        let records = Self {
+            peers: spawn_view(tasks, "peer records", client, &Peer::prefix(), decode_by_cluster),
+            readers: spawn_view(tasks, "reader records", client, &Grantee::prefix(), decode_by_cluster),
+            nodes: spawn_view(tasks, "node records", client, &nodes, move |record| {
+                decode_node(&origin, record)
+            }),
+            invites: spawn_view(tasks, "invite records", client, &Invite::prefix(), decode_by_key),
+            drains: spawn_view(tasks, "drain records", client, &Drains::key(), decode_by_key),
+            client_traffic: spawn_view(
+                tasks,
+                "traffic records",
+                client,
+                &ClientTraffic::key(),
+                decode_by_key,
+            ),
+        };
         let (mut readers, mut nodes) = (records.readers.clone(), records.nodes.clone());
         tasks.spawn_cancellable("access rules", async move {
             update_access_rules(&cluster, admission, &mut readers, &mut nodes, &access).await;
@@ -339,8 +336,12 @@ async fn update_access_rules(
 fn decode_by_cluster<T: LandbridgeRecord>(record: &KeyValue) -> Result<(ClusterName, T), String> {
     let name = record.key.rsplit('/').next().unwrap_or_default();
     let name = ClusterName::new(name).map_err(|error| error.to_string())?;
+    Ok((name, decode_by_key(record)?.1))
+}
+
+fn decode_by_key<T: LandbridgeRecord>(record: &KeyValue) -> Result<(String, T), String> {
     let value = T::decode(&record.key, &record.value).map_err(|error| chain(&error))?;
-    Ok((name, value))
+    Ok((record.key.clone(), value))
 }
 
 fn decode_node(origin: &Origin, record: &KeyValue) -> Result<(ObjectName, Node), String> {

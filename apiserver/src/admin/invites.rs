@@ -32,6 +32,7 @@ use super::error::AdminError;
 use super::store_endpoints::url_of;
 use crate::addresses::url_host;
 use crate::checksum::sha256;
+use crate::store::has_record;
 
 /// Says what a token is, for people who find one.
 const TOKEN_PREFIX: &str = "landbridge-invite-";
@@ -145,6 +146,9 @@ impl AdminContext {
 
     /// Deletes expired invites.
     pub(super) async fn remove_expired_invites(&self, now: SystemTime) -> Result<(), AdminError> {
+        if !has_record(&self.records.invites, |invite| invite.expires <= deadline(now, 0)) {
+            return Ok(());
+        }
         let prefix = Invite::prefix();
         for record in self.store.list(prefix.as_str()).await?.key_values {
             let invite = Invite::decode(&record.key, &record.value);

@@ -26,6 +26,7 @@ use super::AdminContext;
 use super::error::AdminError;
 use super::status::collect::{reports, services};
 use super::status::traffic::drain_status;
+use crate::store::{RecordView, has_record};
 
 /// Longest duration of a shift: 7 days.
 const MAX_MILLIS: u64 = 7 * 24 * 3600 * 1000;
@@ -148,14 +149,31 @@ impl AdminContext {
     pub(super) async fn settle_traffic(&self, now: SystemTime) -> Result<(), AdminError> {
         let now = unix_millis(now);
         let peers = self.records.peers.borrow().clone().filter(|peers| peers.unreadable.is_empty());
-        self.update(&Drains::key(), false, |drains: &mut Drains| drains.settle(now)).await?;
+        self.settle(&Drains::key(), &self.records.drains, |drains| drains.settle(now)).await?;
         let settle = |traffic: &mut ClientTraffic| {
             traffic.settle(now);
             if let Some(peers) = &peers {
                 traffic.peers.retain(|peer, _| peers.records.contains_key(peer));
             }
         };
-        self.update(&ClientTraffic::key(), false, settle).await?;
+        self.settle(&ClientTraffic::key(), &self.records.client_traffic, settle).await
+    }
+
+    /// Changes a record. If its `view` shows that nothing would change, the store gets no request.
+    async fn settle<R: LandbridgeRecord + Default + Clone + PartialEq>(
+        &self,
+        key: &LandbridgeKey,
+        view: &RecordView<String, R>,
+        change: impl Fn(&mut R),
+    ) -> Result<(), AdminError> {
+        let would_change = |record: &R| {
+            let mut changed = record.clone();
+            change(&mut changed);
+            changed != *record
+        };
+        if has_record(view, would_change) {
+            self.update(key, false, change).await?;
+        }
         Ok(())
     }
 

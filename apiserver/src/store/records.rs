@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use landbridge_daemon::chain;
+use landbridge_daemon::{Tasks, chain};
 use landbridge_kvstore_client::{FeedEvent, KeyValue, KvClient};
 use tokio::sync::watch;
 use tracing::warn;
@@ -19,10 +19,36 @@ pub struct Records<K, T> {
 /// The latest records of a prefix. `None` until the first list is complete.
 pub type RecordView<K, T> = watch::Receiver<Option<Arc<Records<K, T>>>>;
 
-/// Watches `prefix` and sends its records after each change, until the future is dropped.
+/// Watches `prefix` in the task `name`.
 ///
-/// `decode` returns the name and the record of a key. Receivers never see a partial list.
-pub(super) async fn watch_records<K: Ord + Clone, T: Clone>(
+/// `decode` returns the name and the record of a key. The view never has a partial list.
+pub(super) fn spawn_view<K, T>(
+    tasks: &mut Tasks,
+    name: &'static str,
+    client: &KvClient,
+    prefix: &impl ToString,
+    decode: impl Fn(&KeyValue) -> Result<(K, T), String> + Send + 'static,
+) -> RecordView<K, T>
+where
+    K: Ord + Clone + Send + Sync + 'static,
+    T: Clone + Send + Sync + 'static,
+{
+    let (sender, view) = watch::channel(None);
+    let watching = watch_records(client.clone(), prefix.to_string(), decode, sender);
+    tasks.spawn_cancellable(name, async {
+        watching.await;
+        Ok(())
+    });
+    view
+}
+
+/// Whether the view has a record for which `is_match` holds. `false` before the first list.
+pub fn has_record<K, T>(view: &RecordView<K, T>, is_match: impl Fn(&T) -> bool) -> bool {
+    view.borrow().as_ref().is_some_and(|view| view.records.values().any(is_match))
+}
+
+/// Sends the records after each change, until the future is dropped.
+async fn watch_records<K: Ord + Clone, T: Clone>(
     client: KvClient,
     prefix: String,
     decode: impl Fn(&KeyValue) -> Result<(K, T), String>,

@@ -14,7 +14,10 @@ use tonic::transport::Server;
 use tracing::{info, warn};
 
 use super::{AdminContext, InvitedJoin};
+use crate::admin::connect::deadline;
+use crate::store::has_record;
 
+/// How often invites are checked for their expiry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a failure, for example if the port is in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,12 +52,17 @@ pub async fn serve_invited(context: Arc<AdminContext>) {
 
 /// Waits until there are invites, or none.
 async fn wait_for_invites(context: &AdminContext, exist: bool) {
+    let mut invites = context.records.invites.clone();
     loop {
-        // While the store does not respond, nothing changes.
-        if context.invites(SystemTime::now()).await.is_ok_and(|invites| invites.is_empty() != exist) {
+        invites.mark_unchanged();
+        let now = deadline(SystemTime::now(), 0);
+        if has_record(&invites, |invite| invite.expires > now) == exist {
             return;
         }
-        sleep(CHECK_INTERVAL).await;
+        tokio::select! {
+            Ok(()) = invites.changed() => {}
+            () = sleep(CHECK_INTERVAL) => {}
+        }
     }
 }
 
