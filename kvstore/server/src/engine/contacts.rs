@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -49,10 +49,10 @@ impl Contacts {
     }
 }
 
-/// Looks at the contacts at an interval, until `stop`.
-pub(super) async fn run(engine: Weak<Inner>, interval: Duration, stop: CancellationToken) {
+/// Looks at the contacts at each tick, until `stop`.
+pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: CancellationToken) {
     let mut contacts = Contacts::default();
-    while stop.run_until_cancelled(sleep(interval)).await.is_some() {
+    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let Some(engine) = engine.upgrade().map(Engine) else { return };
         if !engine.leads() && engine.has_leader() {
             contacts = Contacts::default();

@@ -5,9 +5,8 @@
 //!   because a leader without space can still answer reads.
 
 use std::sync::Weak;
-use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, Interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -18,11 +17,11 @@ use super::{Engine, Inner};
 /// Election timeouts without a leader after which a member without space stands for election.
 const LEADERLESS_TIMEOUTS: u32 = 10;
 
-/// Looks at the disk space at an interval, until `stop`.
-pub(super) async fn run(engine: Weak<Inner>, interval: Duration, stop: CancellationToken) {
+/// Looks at the disk space at each tick, until `stop`.
+pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: CancellationToken) {
     let mut was_full = false;
     let mut last_leader = Instant::now();
-    while stop.run_until_cancelled(sleep(interval)).await.is_some() {
+    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let Some(engine) = engine.upgrade().map(Engine) else { return };
         let is_full = engine.is_disk_full();
         match (was_full, is_full) {

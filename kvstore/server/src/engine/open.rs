@@ -31,6 +31,7 @@ use super::reads::ReadRounds;
 use super::snapshot_policy::SnapshotSchedule;
 use super::state_machine::{Shared, StateMachine};
 use super::storage::{Storage, open_storage};
+use super::tasks::ticks;
 use super::types::{Raft, TypeConfig};
 use super::{
     Alarm, AlarmKind, Command, Engine, EngineOptions, Inner, OpenError, compaction, contacts, corruption,
@@ -243,12 +244,14 @@ impl Engine {
         if let Some(every) = options.corrupt_checks.every {
             tasks.spawn("corruption checks", corruption::run(Arc::downgrade(&self.0), every, stop.clone()));
         }
-        let membership = run_membership_tasks(Arc::downgrade(&self.0), options.heartbeat, stop.clone());
+        let start = Instant::now();
+        let heartbeats = || ticks(start, options.heartbeat);
+        let membership = run_membership_tasks(Arc::downgrade(&self.0), heartbeats(), stop.clone());
         tasks.spawn("membership", membership);
-        tasks.spawn("contacts", contacts::run(Arc::downgrade(&self.0), options.heartbeat, stop.clone()));
+        tasks.spawn("contacts", contacts::run(Arc::downgrade(&self.0), heartbeats(), stop.clone()));
         let elections = elections::run(Arc::downgrade(&self.0), options.election_timeout, stop.clone());
         tasks.spawn("elections", elections);
-        tasks.spawn("full disk", full_disk::run(Arc::downgrade(&self.0), options.heartbeat, stop.clone()));
+        tasks.spawn("full disk", full_disk::run(Arc::downgrade(&self.0), heartbeats(), stop.clone()));
     }
 
     async fn is_only_voter(&self) -> Result<bool, OpenError> {

@@ -3,11 +3,20 @@
 use std::future::Future;
 use std::mem;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_util::task::TaskTracker;
 
 use super::ShutdownError;
+
+/// Returns a timer that first ticks one `period` after `start`, and does not drift. So tasks with the same timer share a wake-up.
+pub(super) fn ticks(start: Instant, period: Duration) -> Interval {
+    let mut ticks = interval_at(start + period, period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticks
+}
 
 /// Background tasks with their names. They end when the engine's `stop` token is cancelled.
 #[derive(Debug, Default)]

@@ -7,11 +7,10 @@
 //! - Stops once it was removed.
 
 use std::sync::Weak;
-use std::time::Duration;
 
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -21,10 +20,10 @@ use crate::engine::{Command, Engine, EngineOptions, Inner};
 /// Entries that a member may be behind when it gets its vote.
 const MAX_LAG: u64 = 1000;
 
-/// Runs the tasks of this module at an interval, until `stop` or until this member was stopped for good.
+/// Runs the tasks of this module at each tick, until `stop` or until this member was stopped for good.
 pub(in crate::engine) async fn run_membership_tasks(
     engine: Weak<Inner>,
-    interval: Duration,
+    mut ticks: Interval,
     stop: CancellationToken,
 ) {
     loop {
@@ -34,7 +33,7 @@ pub(in crate::engine) async fn run_membership_tasks(
             biased;
             () = stop.cancelled() => return,
             () = peers.removed() => true,
-            () = sleep(interval) => false,
+            _ = ticks.tick() => false,
         };
         let Some(engine) = engine.upgrade().map(Engine) else { return };
         let own = engine.0.identity.member_id;
