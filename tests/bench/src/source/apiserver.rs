@@ -12,7 +12,7 @@ use etcd_client::{
     Certificate, Client, ConnectOptions, EventType, GetOptions, Identity, TlsOptions, WatchOptions,
 };
 use landbridge_lab::{ReservedPort, SimulatedKubernetesApi};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
@@ -55,6 +55,15 @@ pub(crate) struct Apiserver {
 impl Source {
     pub(crate) fn kubernetes(size: Size) -> Result<Self> {
         let api = SimulatedKubernetesApi::start()?;
+        // Without it, the apiserver would try again and again to back up its peers.
+        api.apply(json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "metadata": {"name": "meshpeers.landbridge.io"},
+            "spec": {
+                "group": "landbridge.io", "names": {"kind": "MeshPeer", "plural": "meshpeers"},
+                "versions": [{"name": "v1alpha1"}],
+            },
+        }));
         size.fixed_objects().for_each(|object| api.apply(object));
         size.pods().for_each(|pod| api.apply(pod.object()));
         (0..size.services)
