@@ -269,7 +269,7 @@ impl Agent {
         let node_api = service.serve(socket, stop.clone());
         tasks.spawn("node API", async move { Ok(node_api.await?) });
         let reconciler = self.reconciler.run(stop);
-        tasks.spawn("reconciler", async move { Ok(reconciler.await?) });
+        tasks.spawn("reconciler", async move { Ok(Box::pin(reconciler).await?) });
         tasks.run_until(shutdown).await
     }
 }

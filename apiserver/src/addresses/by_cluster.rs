@@ -58,11 +58,11 @@ impl From<BTreeMap<ClusterName, Addresses>> for AddressesByCluster {
         ranges.sort_by_key(|(range, _)| (range.network(), range.len()));
         let mut outermost = BTreeMap::<_, UsedRange>::new();
         for (range, cluster) in ranges {
-            match outermost.values_mut().next_back().filter(|last| last.range.contains(range.network())) {
-                Some(last) => drop(last.user.take_if(|user| user != cluster)),
-                None => {
-                    drop(outermost.insert(range.network(), UsedRange { range, user: Some(cluster.clone()) }))
-                }
+            let last = outermost.values_mut().next_back();
+            if let Some(outer) = last.filter(|last| last.range.contains(range.network())) {
+                outer.user.take_if(|user| user != cluster);
+            } else {
+                outermost.insert(range.network(), UsedRange { range, user: Some(cluster.clone()) });
             }
         }
         Self { clusters, outermost }
