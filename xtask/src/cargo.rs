@@ -24,8 +24,7 @@ pub(crate) fn with_cargo_environment(program: &Path) -> Command {
 
 /// Builds the programs of some packages.
 ///
-/// It is the same build as for the tests, so that it is shared. Debug builds do not affect measured times, because
-/// the kernel does the work.
+/// Debug builds do not affect measured times, because the kernel does the work.
 pub(crate) fn build_programs(packages: &[&str]) -> anyhow::Result<()> {
     let mut build = cargo();
     build.args(["build", "--bins"]);
