@@ -60,6 +60,7 @@ mod open;
 mod options;
 mod peers;
 mod proposals;
+mod raft_timer;
 mod reads;
 #[cfg(test)]
 mod simulation;

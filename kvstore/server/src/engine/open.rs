@@ -27,6 +27,7 @@ use super::membership::run_membership_tasks;
 use super::network::Network;
 use super::peers::{PeerListener, PeerService, Peers, bind, serve};
 use super::proposals::{self, Proposals};
+use super::raft_timer;
 use super::reads::ReadRounds;
 use super::snapshot_policy::SnapshotSchedule;
 use super::state_machine::{Shared, StateMachine};
@@ -251,6 +252,7 @@ impl Engine {
         tasks.spawn("contacts", contacts::run(Arc::downgrade(&self.0), heartbeats(), stop.clone()));
         let elections = elections::run(Arc::downgrade(&self.0), options.election_timeout, stop.clone());
         tasks.spawn("elections", elections);
+        tasks.spawn("raft timer", raft_timer::run(self.0.raft.clone(), stop.clone()));
         tasks.spawn("full disk", full_disk::run(Arc::downgrade(&self.0), heartbeats(), stop.clone()));
     }
 

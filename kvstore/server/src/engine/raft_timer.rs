@@ -1,0 +1,23 @@
+//! Pauses the timer of openraft while this member leads and has no other member.
+//!
+//! The timer wakes the process five times in each heartbeat interval, and only starts elections and heartbeats.
+
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio_util::sync::CancellationToken;
+
+use super::types::Raft;
+
+/// Follows role and membership until `stop`.
+pub(super) async fn run(raft: Raft, stop: CancellationToken) {
+    let mut metrics = raft.server_metrics();
+    loop {
+        let is_alone = {
+            let metrics = metrics.borrow_watched();
+            metrics.state.is_leader() && metrics.membership_config.nodes().all(|(id, _)| *id == metrics.id)
+        };
+        raft.runtime_config().tick(!is_alone);
+        if !matches!(stop.run_until_cancelled(metrics.changed()).await, Some(Ok(()))) {
+            return;
+        }
+    }
+}
