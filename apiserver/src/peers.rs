@@ -49,6 +49,7 @@ use self::endpoints::EndpointUpdater;
 use self::node_owners::NodeOwners;
 pub(crate) use self::node_owners::copied_nodes;
 use self::pace::Pace;
+pub(crate) use self::pace::interval_for;
 use self::renewal::Renewal;
 use self::shared_keys::SharedKeys;
 use self::shared_records::RecordCopier;
@@ -354,6 +355,7 @@ impl PeerWatchers {
                     may_have_answer: true,
                     is_unshared: false,
                     confirmed_ca: String::new(),
+                    verified: None,
                 };
                 let copier = RecordCopier {
                     peer: name.clone(),

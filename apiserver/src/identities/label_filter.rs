@@ -4,7 +4,7 @@
 //! expression that matches the start of a label's key. `!` before it excludes labels (Cilium, "Limiting
 //! Identity-Relevant Labels").
 
-use regex::{Regex, RegexSet};
+use regex::{Regex, RegexSet, RegexSetBuilder};
 
 /// Source of labels that come from Kubernetes.
 pub(super) const SOURCE: &str = "k8s";
@@ -107,10 +107,12 @@ impl LabelFilter {
             }
         }
         let keys = || all.iter().map(|pattern| pattern.key.as_str());
-        let set = RegexSet::new(keys()).map_err(|error| InvalidPattern {
-            pattern: keys().skip(DEFAULT.len()).collect::<Vec<_>>().join(" "),
-            reason: error.to_string(),
-        })?;
+        // Each pattern is within the size limit.
+        let set =
+            RegexSetBuilder::new(keys()).size_limit(usize::MAX).build().map_err(|error| InvalidPattern {
+                pattern: keys().skip(DEFAULT.len()).collect::<Vec<_>>().join(" "),
+                reason: error.to_string(),
+            })?;
         Ok(Self { patterns: all, set, is_inclusive })
     }
 

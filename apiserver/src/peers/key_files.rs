@@ -78,12 +78,6 @@ impl KeyFiles {
         Certificate::from_pem(&text).ok()
     }
 
-    /// The CA that the peer uses, if it has signed the client certificate.
-    pub fn used_ca(&self, peer: &ClusterName, now: SystemTime) -> Option<Certificate> {
-        let ca = self.cas(peer).ok()?.into_iter().next()?;
-        self.certificate(peer)?.check_signed_by(&ca, now).is_ok().then_some(ca)
-    }
-
     /// The CAs that `peer` uses. There are two while it replaces its CA, first the new one.
     ///
     /// # Errors

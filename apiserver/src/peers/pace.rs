@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The shortest time between two probes of a peer's store.
+/// The shortest interval of probes of a peer's store.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest time between two checks of a peer's config, addresses and certificates.
+/// The shortest interval of checks of a peer's config, addresses and certificates.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest time after which a watch without events is asked for its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
@@ -45,8 +45,7 @@ impl Pace {
     }
 
     fn stretched(&self, interval: Duration) -> Duration {
-        let groups = self.peer_count.borrow().div_ceil(GROUP_LEN).max(1);
-        interval.saturating_mul(u32::try_from(groups).unwrap_or(u32::MAX)).min(MAX_INTERVAL)
+        interval_for(*self.peer_count.borrow(), interval)
     }
 
     /// The first turn after `last`. It is at most `interval` later, which has whole seconds.
@@ -55,6 +54,12 @@ impl Pace {
         let since_turn = (second + u64::from(self.peer_id)) % interval;
         self.start + Duration::from_secs(second + interval - since_turn)
     }
+}
+
+/// Returns the interval of a task in a mesh with this many `peers`. With few of them, it is `shortest`.
+pub(crate) fn interval_for(peers: usize, shortest: Duration) -> Duration {
+    let groups = u32::try_from(peers.div_ceil(GROUP_LEN).max(1)).unwrap_or(u32::MAX);
+    shortest.saturating_mul(groups).min(MAX_INTERVAL)
 }
 
 #[cfg(test)]

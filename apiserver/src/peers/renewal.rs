@@ -48,6 +48,8 @@ pub(super) struct Renewal {
     pub is_unshared: bool,
     /// The CA of the peer that this cluster has confirmed to use. Empty at first.
     pub confirmed_ca: String,
+    /// The last certificate whose signature was verified, and its CA.
+    pub verified: Option<(Certificate, Certificate)>,
 }
 
 impl Renewal {
@@ -90,8 +92,9 @@ impl Renewal {
             self.keys.share(&self.peer).await?;
             self.is_unshared = false;
         }
-        let used_ca = self.keys.files.used_ca(&self.peer, now);
-        if let Some(ca) = used_ca.filter(|_| !current.is_due_for_renewal(now)) {
+        if !current.is_due_for_renewal(now)
+            && let Some(ca) = self.used_ca(&current, now)
+        {
             self.confirm_ca(ca.serial_number()).await?;
             self.delete(&key, requested.as_ref()).await?;
             self.may_have_request = false;
@@ -115,6 +118,17 @@ impl Renewal {
             info!(cluster = %self.peer, "renewed the client certificate for the peer's store");
         }
         Ok(())
+    }
+
+    /// The CA that the peer uses, if it has signed `certificate`, which is valid now.
+    fn used_ca(&mut self, certificate: &Certificate, now: SystemTime) -> Option<Certificate> {
+        let ca = self.keys.files.cas(&self.peer).ok()?.into_iter().next()?;
+        let pair = Some((certificate.clone(), ca.clone()));
+        if self.verified != pair {
+            certificate.check_signed_by(&ca, now).ok()?;
+            self.verified = pair;
+        }
+        Some(ca)
     }
 
     /// Tells the peer which of its CAs this cluster uses.

@@ -104,7 +104,7 @@ impl<'a> Session<'a> {
             pass_seconds.observe(started.elapsed().as_secs_f64());
             loop {
                 tokio::select! {
-                    // The source has already waited for further changes.
+                    // The source limits how often this happens.
                     Ok(()) = self.objects.changed() => break,
                     _ = resyncs.tick() => {
                         drop(self.read_store().await?);

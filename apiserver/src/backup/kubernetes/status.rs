@@ -15,14 +15,14 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::debug;
 
 use super::{FIELD_MANAGER, KubernetesObjects, MeshPeer, MeshPeerStatus, PeerCondition};
-use crate::peers::PeerStates;
 use crate::peers::state::PeerState;
+use crate::peers::{PeerStates, interval_for};
 use crate::source::event_note;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Message and revision can change every second. Without another reason, they are written this often.
 const DETAILS_INTERVAL: Duration = Duration::from_mins(1);
-/// How often the objects are compared with what was written. Their spec may have changed, or they may be new.
+/// How often the objects of a small mesh are compared with what was written. Their spec may have changed, or they may be new.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const READY: &str = "Ready";
 
@@ -38,7 +38,7 @@ impl KubernetesObjects {
             ticks.tick().await;
             let mut states = if *is_publisher.borrow() { states.borrow().clone() } else { BTreeMap::new() };
             written.retain(|name, _| states.contains_key(name));
-            let is_due = checked.elapsed() >= CHECK_INTERVAL;
+            let is_due = checked.elapsed() >= interval_for(states.len(), CHECK_INTERVAL);
             if states.keys().any(|name| is_due || !existing.contains(name.as_str())) {
                 checked = Instant::now();
                 // The copy of the records reports why there are no objects.
