@@ -289,9 +289,12 @@ impl Prober {
         let roles = roles::assign(&self.this_node, &nodes);
         let has_swept = roles.contains(&Role::Swept);
         let mut roles = roles.into_iter();
-        self.targets.update_all(|target| {
-            target.set_role(roles.next().expect("each target has a role"), now, &self.options);
-        });
+        self.targets.update_each(
+            |_, _| true,
+            |target| {
+                target.set_role(roles.next().expect("each target has a role"), now, &self.options);
+            },
+        );
         // Each node begins at another place.
         let start = || (self.this_node.clone(), now + SWEEP_INTERVAL);
         self.sweep = has_swept.then(|| self.sweep.take().unwrap_or_else(start));
@@ -335,16 +338,22 @@ impl Prober {
 
     /// Probes the nodes that a notice is about.
     fn check(&mut self, now: Instant, notice: &Notice, only_unreachable: bool) {
-        let targets: Vec<_> = match notice {
-            Notice::Node(node) => self.targets.get_key_value(node).into_iter().collect(),
-            Notice::Cluster(cluster) => {
-                self.targets.iter().filter(|(node, _)| node.cluster == *cluster).collect()
+        let options = self.options;
+        let is_wanted = |target: &Target| !(only_unreachable && target.is_reachable());
+        match notice {
+            Notice::Node(node) => {
+                self.targets
+                    .update(node, |target| is_wanted(target).then(|| target.on_notice(now, &options)));
             }
-        };
-        let targets = targets.into_iter().filter(|(_, target)| !(only_unreachable && target.is_reachable()));
-        let nodes: Vec<_> = targets.map(|(node, _)| node.clone()).collect();
-        for (node, at) in nodes.iter().zip(spread(now, self.options.fast_interval(), nodes.len())) {
-            self.targets.update(node, |target| target.on_notice(at, &self.options));
+            Notice::Cluster(cluster) => {
+                let is_selected =
+                    |node: &NodeRef, target: &Target| node.cluster == *cluster && is_wanted(target);
+                let count = self.targets.iter().filter(|(node, target)| is_selected(node, target)).count();
+                let mut times = spread(now, options.fast_interval(), count);
+                self.targets.update_each(is_selected, |target| {
+                    target.on_notice(times.next().unwrap_or(now), &options)
+                });
+            }
         }
     }
 }

@@ -69,9 +69,13 @@ impl Targets {
         Some(result)
     }
 
-    /// Changes all targets, in the order of their names.
-    pub(super) fn update_all(&mut self, mut change: impl FnMut(&mut Target)) {
-        for (node, target) in &mut self.by_node {
+    /// Changes the selected targets, in the order of their names.
+    pub(super) fn update_each(
+        &mut self,
+        is_selected: impl Fn(&NodeRef, &Target) -> bool,
+        mut change: impl FnMut(&mut Target),
+    ) {
+        for (node, target) in self.by_node.iter_mut().filter(|(node, target)| is_selected(node, target)) {
             let before = Indexed::of(target, &self.options);
             change(target);
             self.indexes.replace(node, before, Indexed::of(target, &self.options));
