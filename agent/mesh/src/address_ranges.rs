@@ -28,7 +28,7 @@ impl Range {
     }
 
     /// The /16 of an IPv4 address, or the /64 of an IPv6 address.
-    fn block(address: IpAddr) -> Self {
+    pub(crate) fn block(address: IpAddr) -> Self {
         let host = if address.to_canonical().is_ipv4() { u16::MAX.into() } else { u128::from(u64::MAX) };
         Self { first: bits(address) & !host, last: bits(address) | host }
     }
@@ -161,6 +161,10 @@ impl Blocks {
                 count.remove();
             }
         }
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Range> {
+        self.0.keys().copied()
     }
 
     /// `false` if the address was certainly not inserted.

@@ -351,7 +351,7 @@ impl Prober {
                 let count = self.targets.iter().filter(|(node, target)| is_selected(node, target)).count();
                 let mut times = spread(now, options.fast_interval(), count);
                 self.targets.update_each(is_selected, |target| {
-                    target.on_notice(times.next().unwrap_or(now), &options)
+                    target.on_notice(times.next().unwrap_or(now), &options);
                 });
             }
         }

@@ -2,6 +2,7 @@
 
 mod address_names;
 mod apply;
+mod block_users;
 mod changes;
 mod faults;
 mod pass;
@@ -33,6 +34,7 @@ use crate::{ApplyError, MacAddress, MapContents, MapLimits, Problem, Reachabilit
 
 pub use address_names::AddressName;
 use apply::PrivateKeys;
+use block_users::BlockUsers;
 use changes::Changes;
 pub use faults::{ClusterPart, Part, UnknownPart};
 use pass::LastPass;
@@ -92,6 +94,7 @@ pub struct Mesh {
     peers: BTreeMap<ClusterName, Peer>,
     /// Those that have an ID and all canaries.
     synced_clusters: Arc<[ClusterName]>,
+    block_users: BlockUsers,
     pods: BTreeMap<NamespacedName, LocalPod>,
     services: BTreeMap<NamespacedName, LocalService>,
     policies: Policies,
@@ -149,6 +152,7 @@ impl Mesh {
             was_complete: false,
             peers: BTreeMap::new(),
             synced_clusters: Arc::default(),
+            block_users: BlockUsers::default(),
             pods: BTreeMap::new(),
             services: BTreeMap::new(),
             policies: Policies::new(actual),

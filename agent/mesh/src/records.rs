@@ -22,7 +22,7 @@ use landbridge_kvstore_schema::{
 };
 
 pub(crate) use self::remote_service::RemoteService;
-use crate::address_ranges::{Blocks, Ranges};
+use crate::address_ranges::{Blocks, Range, Ranges};
 
 /// The records of one cluster. They are decoded once the ID of the cluster is known.
 #[derive(Clone, Debug)]
@@ -99,6 +99,11 @@ impl Records {
     /// `false` if there is certainly no record about this single address. It is faster than a lookup.
     pub(crate) fn may_have(&self, address: IpAddr) -> bool {
         self.ip_blocks.may_contain(address)
+    }
+
+    /// The blocks of the addresses that have a record.
+    pub(crate) fn ip_blocks(&self) -> impl Iterator<Item = Range> {
+        self.ip_blocks.iter()
     }
 
     /// The addresses in `cidr` that have a record.

@@ -8,7 +8,7 @@ use landbridge_kvstore_schema::{
     ServiceCidrs, cluster_of_config_key,
 };
 
-use super::{Mesh, Peer};
+use super::{BlockUsers, Mesh, Peer};
 use crate::ApplyError;
 use crate::address_ranges::Range;
 use crate::records::{Records, own_record};
@@ -117,6 +117,9 @@ impl Mesh {
         let before = self.backend_node(&cluster, &name);
         let was_in_rules = self.is_in_rules(&cluster, &name);
         let applied = self.peer(&cluster).records.apply(name.clone(), value);
+        if let RecordName::Ip(ip) = &name {
+            self.block_users.update(&cluster, &self.peers[&cluster].records, ip.covered().network());
+        }
         self.note_change(&cluster, &name, before);
         if was_in_rules || self.is_in_rules(&cluster, &name) {
             self.note_policies();
@@ -349,6 +352,8 @@ impl Mesh {
         for (peer, id) in self.peers.values_mut().zip(ids) {
             peer.records.set_id(id);
         }
+        // Records are valid only with the ID of their cluster.
+        self.block_users = BlockUsers::new(self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)));
     }
 }
 

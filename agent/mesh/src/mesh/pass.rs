@@ -188,7 +188,9 @@ impl Mesh {
         let ipcache = Ipcache::new(&self.local, topology, &self.numbers);
         let keys = [IpOrPrefix::address(ip), IpOrPrefix::prefix(IpPrefix::host(ip))];
         let (mut found, mut has_claims) = (None, false);
-        for (cluster, records) in self.clusters().filter(|(_, records)| records.may_have(ip)) {
+        let peers =
+            self.block_users.of(ip).filter_map(|cluster| Some((cluster, &self.peers.get(cluster)?.records)));
+        for (cluster, records) in std::iter::once((&self.local.cluster, &self.own)).chain(peers) {
             for key in keys {
                 let Some(owner) = records.ips().get(&key) else { continue };
                 match ipcache.entry(cluster, key, owner) {
