@@ -65,6 +65,24 @@ fn a_cluster_of_one_grows_to_five_and_shrinks_again() {
     });
 }
 
+/// A member that is alone pauses its timer.
+#[test]
+fn a_single_member_sends_heartbeats_once_another_one_has_joined() {
+    block_on(async {
+        let mut cluster = Cluster::new(1);
+        cluster.start().await;
+        let learner = cluster.add(0, true).await;
+        cluster.all_published().await;
+        // By then, the last entry is older than the election timeout.
+        let quiet = Instant::now() + Duration::from_secs(2);
+        wait_until_async("a heartbeat", async || {
+            Instant::now() > quiet && cluster.engine(learner).has_leader()
+        })
+        .await;
+        cluster.shutdown().await;
+    });
+}
+
 #[test]
 fn a_leader_transfers_leadership_before_it_is_removed() {
     block_on(async {
