@@ -48,7 +48,7 @@ pub(super) struct Renewal {
     pub is_unshared: bool,
     /// The CA of the peer that this cluster has confirmed to use. Empty at first.
     pub confirmed_ca: String,
-    /// The last certificate whose signature was verified, and its CA.
+    /// Caches the client certificate and the CA that passed the last signature check.
     pub verified: Option<(Certificate, Certificate)>,
 }
 

@@ -87,7 +87,7 @@ impl Targets {
         self.indexes.schedule.first().map(|(deadline, _)| *deadline)
     }
 
-    /// The nodes whose deadline is `now` or earlier.
+    /// Returns the nodes for which a probe or a timeout is due at `now`.
     pub(super) fn due(&self, now: Instant) -> BTreeSet<NodeRef> {
         let due = self.indexes.schedule.iter().take_while(|(deadline, _)| *deadline <= now);
         due.map(|(_, node)| node.clone()).collect()
