@@ -23,7 +23,7 @@ use crate::endpoint::Attachment;
 use crate::faults::{DELAY_INTERFACE, DelayLine, FaultError, FaultMaps};
 use crate::netlink::{HostAddress, Netlink, NetlinkError};
 use crate::node_network::{NodeNetwork, OVERLAY_INTERFACE, Uplinks, set_kernel_parameters};
-use crate::routes::{self, RouteTable};
+use crate::routes::{self, Route, RouteTable};
 use crate::sysctl::set_ipv6;
 
 /// Lower numbers are reasons to forward a packet (Cilium, `bpf/lib/drop_reasons.h`).
@@ -40,8 +40,8 @@ pub(crate) struct DatapathWriter {
     uplinks: Uplinks,
     /// This agent's routes in the kernel.
     routes: RouteTable,
-    /// Destinations whose route the kernel refused in the last pass.
-    refused_routes: BTreeSet<IpPrefix>,
+    /// Routes whose last change the kernel refused.
+    refused_routes: RouteTable,
     /// Map writes that failed in the last pass.
     failed_writes: usize,
 }
@@ -91,7 +91,7 @@ impl DatapathWriter {
             netlink,
             network,
             uplinks,
-            refused_routes: BTreeSet::new(),
+            refused_routes: RouteTable::new(),
             failed_writes: 0,
         })
     }
@@ -208,22 +208,30 @@ impl DatapathWriter {
         }
     }
 
-    /// Changes this agent's routes to `desired`.
-    pub(crate) async fn write_routes(&mut self, desired: &RouteTable) {
-        let mut refused = BTreeSet::new();
-        for change in routes::plan(desired, &self.routes) {
+    /// Changes this agent's routes to `desired`. Other routes stay, unless they `may_be_gone`.
+    pub(crate) async fn write_routes(
+        &mut self,
+        desired: &RouteTable,
+        may_be_gone: impl Fn(&IpPrefix, &Route) -> bool,
+    ) {
+        self.refused_routes.retain(|prefix, route| {
+            desired.contains_key(prefix) || self.routes.contains_key(prefix) || !may_be_gone(prefix, route)
+        });
+        for change in routes::plan(desired, &self.routes, may_be_gone) {
+            let (prefix, route) = change.route();
             match routes::apply(&self.netlink, change).await {
-                Ok(()) => change.record(&mut self.routes),
+                Ok(()) => {
+                    change.record(&mut self.routes);
+                    self.refused_routes.remove(&prefix);
+                }
+                // The next check of the routes starts another attempt.
                 Err(error) => {
-                    // The next check of the routes starts another attempt.
-                    if !self.refused_routes.contains(&change.destination()) {
+                    if self.refused_routes.insert(prefix, route).is_none() {
                         warn!(error = chain(&error), "route not changed, retrying");
                     }
-                    refused.insert(change.destination());
                 }
             }
         }
-        self.refused_routes = refused;
     }
 
     /// Reads this agent's routes from the kernel again, in case another program has changed them.

@@ -14,9 +14,12 @@ use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use itertools::EitherOrBoth::{Both, Left, Right};
+use itertools::merge_join_by;
 use landbridge_agent_mesh::{HealthOptions, NodePath, NodeRef, Prober, Reachability};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -37,7 +40,7 @@ pub(crate) struct TargetAddresses {
 /// Results of the probes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Health {
-    pub(crate) reachability: Reachability,
+    pub(crate) reachability: Arc<Reachability>,
     pub(crate) paths: BTreeMap<NodeRef, NodePath>,
     /// Whether every target has replied or timed out. False until targets are set for the first time.
     pub(crate) settled: bool,
@@ -59,8 +62,8 @@ pub(crate) struct HealthProber {
     /// Probed nodes by health address and by router address.
     nodes: BTreeMap<IpAddr, NodeRef>,
     targets: watch::Receiver<Targets>,
-    /// Whether targets were set, even if there were none.
-    has_targets: bool,
+    /// The targets that the prober has. `None` until they are set.
+    probed: Option<Targets>,
     health: watch::Sender<Health>,
     /// When round-trip times were last published.
     published_at: Option<Instant>,
@@ -92,7 +95,7 @@ impl HealthProber {
             prober: Prober::new(HealthOptions { packet_len, ..HealthOptions::default() }, this_node),
             nodes: BTreeMap::new(),
             targets,
-            has_targets: false,
+            probed: None,
             health,
             published_at: None,
             published_changes: 0,
@@ -134,14 +137,20 @@ impl HealthProber {
     }
 
     fn set_targets(&mut self) {
-        self.has_targets = true;
-        let targets = self.targets.borrow_and_update().clone();
-        self.nodes.clear();
-        for (node, addresses) in &targets {
-            self.nodes.extend([addresses.health, addresses.router].map(|address| (address, node.clone())));
+        let probed = self.probed.get_or_insert_default();
+        let changes = changes(probed, &self.targets.borrow_and_update());
+        // A node may get the addresses of another one.
+        for TargetAddresses { health, router } in changes.keys().filter_map(|node| probed.remove(node)) {
+            self.nodes.remove(&health);
+            self.nodes.remove(&router);
         }
-        let targets = targets.into_iter().map(|(node, addresses)| (node, addresses.health));
-        self.prober.set_targets(Instant::now(), targets.collect());
+        for (node, addresses) in changes.iter().filter_map(|(node, addresses)| Some((node, (*addresses)?))) {
+            self.nodes.extend([addresses.health, addresses.router].map(|address| (address, node.clone())));
+            probed.insert(node.clone(), addresses);
+        }
+        let changes =
+            changes.into_iter().map(|(node, addresses)| (node, addresses.map(|addresses| addresses.health)));
+        self.prober.change_targets(Instant::now(), changes.collect());
     }
 
     fn send_due(&mut self, now: Instant) {
@@ -190,21 +199,34 @@ impl HealthProber {
 
     /// Publishes a changed reachability at once, and round-trip times at intervals.
     fn publish(&mut self) {
-        let settled = self.has_targets && self.prober.is_settled();
+        let settled = self.probed.is_some() && self.prober.is_settled();
         let is_due = self.published_at.is_none_or(|at| at.elapsed() >= PATHS_INTERVAL);
         let before = self.health.borrow();
-        let changed =
-            self.prober.reachability_changes() != self.published_changes || before.settled != settled;
-        if !changed && !is_due {
+        let has_changed = self.prober.reachability_changes() != self.published_changes;
+        if !has_changed && before.settled == settled && !is_due {
             return;
         }
-        let reachability = self.prober.reachability();
-        log_changes(&before.reachability, &reachability);
+        let mut reachability = Arc::clone(&before.reachability);
+        if has_changed {
+            reachability = Arc::new(self.prober.reachability());
+            log_changes(&before.reachability, &reachability);
+        }
         drop(before);
         (self.published_at, self.published_changes) =
             (Some(Instant::now()), self.prober.reachability_changes());
         self.health.send_replace(Health { reachability, paths: self.prober.paths(), settled });
     }
+}
+
+/// Returns the targets that are new or have other addresses, and `None` for those that are gone.
+fn changes(before: &Targets, after: &Targets) -> BTreeMap<NodeRef, Option<TargetAddresses>> {
+    let both = merge_join_by(before, after, |(one, _), (other, _)| one.cmp(other));
+    let changed = both.filter_map(|target| match target {
+        Both(before, after) if before.1 == after.1 => None,
+        Both(_, (node, addresses)) | Right((node, addresses)) => Some((node.clone(), Some(*addresses))),
+        Left((node, _)) => Some((node.clone(), None)),
+    });
+    changed.collect()
 }
 
 /// Waits until one of the sockets has a packet.

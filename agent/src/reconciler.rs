@@ -26,7 +26,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use landbridge_agent_mesh::{LocalNode, Mesh, MeshNode, Pass, PassScope, Problem, Reachability, SlowStarts};
+use landbridge_agent_mesh::{
+    LocalNode, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope, Problem, Reachability, SlowStarts,
+};
 use landbridge_bpf_loader::Datapath;
 use landbridge_daemon::chain;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
@@ -50,7 +52,7 @@ use crate::health_check_ports::HealthChecks;
 use crate::heap;
 use crate::netlink::{AddressChanges, Netlink};
 use crate::node_network::{NodeNetwork, Uplinks};
-use crate::routes::RouteTable;
+use crate::routes::{Route, RouteTable};
 use crate::view::{NodeState, Query, SyncStatus};
 
 /// Store events per batch.
@@ -75,7 +77,7 @@ pub(crate) struct Reconciler {
     datapath: DatapathWriter,
     progress: StoreProgress,
     /// The last results of the probes.
-    reachability: Reachability,
+    reachability: Arc<Reachability>,
     /// Faults that drills inject at this node.
     faults: Faults,
     /// Problems that are logged and not solved yet.
@@ -159,7 +161,7 @@ impl Reconciler {
             endpoints,
             datapath,
             progress: StoreProgress::new(took_over),
-            reachability: Reachability::default(),
+            reachability: Arc::default(),
             faults: Faults::default(),
             problems: BTreeSet::new(),
             reported: Arc::default(),
@@ -362,7 +364,7 @@ impl Reconciler {
         let has_settled = health.settled && self.progress.probes_settled();
         let has_changed = health.reachability != self.reachability;
         if has_changed {
-            self.reachability.clone_from(&health.reachability);
+            self.reachability = Arc::clone(&health.reachability);
             self.mesh.set_reachability(&self.reachability);
             self.are_sockets_stale = true;
         }
@@ -386,7 +388,7 @@ impl Reconciler {
             warn!(error = chain(&error), "endpoints not compared with interfaces");
         }
         match self.datapath.reload_routes().await {
-            Ok(()) if self.desired_routes() != *self.datapath.routes() || self.mesh.has_old_problems() => {
+            Ok(()) if self.all_routes() != *self.datapath.routes() || self.mesh.has_old_problems() => {
                 self.is_dirty = true;
                 self.mesh.recompute();
             }
@@ -415,24 +417,26 @@ impl Reconciler {
         self.progress.check_deadline(begin);
         self.is_dirty = false;
         let scope = if self.progress.is_running() {
-            let scope = block_in_place(|| self.write_maps());
+            let Pass { scope, nodes, .. } = block_in_place(|| self.write_maps());
             if scope != PassScope::Entries {
-                send_if_changed(&self.outputs.probe_targets, self.probe_targets());
+                self.update_probe_targets(scope, &nodes);
                 send_if_changed(&self.outputs.health_checks, self.mesh.health_checks());
                 send_if_changed(&self.outputs.announced, self.mesh.announced_here());
             }
             if !self.faults.is_empty() {
                 self.refresh_faults().await;
             }
+            match scope {
+                PassScope::Entries => {}
+                PassScope::Parts => self.write_changed_routes(&nodes).await,
+                PassScope::Everything => self.write_all_routes().await,
+            }
             scope
         } else {
             self.datapath.delete_unknown_endpoints(self.endpoints.interfaces());
+            self.write_all_routes().await;
             PassScope::Parts
         };
-        if scope != PassScope::Entries {
-            let routes = self.desired_routes();
-            self.datapath.write_routes(&routes).await;
-        }
         self.endpoints.answer_pending(&self.mesh, &self.datapath);
         if scope == PassScope::Everything {
             heap::trim();
@@ -444,12 +448,12 @@ impl Reconciler {
         self.next_pass = Instant::now() + pause;
     }
 
-    fn write_maps(&mut self) -> PassScope {
+    fn write_maps(&mut self) -> Pass {
         self.mesh.set_time(unix_millis());
-        let Pass { writes, scope } = self.mesh.pass(self.datapath.maps());
+        let pass = self.mesh.pass(self.datapath.maps());
         // A check lists the sockets of all pods, which is expensive.
-        self.are_sockets_stale |= writes.iter().any(|write| self.datapath.maps().can_make_stale(write));
-        if !self.datapath.write_maps(&writes) {
+        self.are_sockets_stale |= pass.writes.iter().any(|write| self.datapath.maps().can_make_stale(write));
+        if !self.datapath.write_maps(&pass.writes) {
             self.is_dirty = true;
             self.mesh.recompute();
         }
@@ -467,7 +471,7 @@ impl Reconciler {
         if without_backends().ne(self.without_backends.iter()) {
             self.without_backends = Arc::new(without_backends().cloned().collect());
         }
-        scope
+        pass
     }
 
     fn log_problems(&mut self) {
@@ -484,29 +488,62 @@ impl Reconciler {
         }
     }
 
-    fn desired_routes(&self) -> RouteTable {
+    async fn write_all_routes(&mut self) {
+        self.datapath.write_routes(&self.all_routes(), |_, _| true).await;
+    }
+
+    /// Writes the routes to these nodes, and all that do not lead to nodes.
+    async fn write_changed_routes(&mut self, nodes: &[NodeChange]) {
+        let present: Vec<MeshNode> = nodes.iter().filter_map(|node| node.after.clone()).collect();
+        let cidrs: BTreeSet<_> =
+            nodes.iter().flat_map(NodeChange::versions).flat_map(|node| &node.pod_cidrs).collect();
+        let may_be_gone = |prefix: &IpPrefix, route: &Route| !route.is_to_node() || cidrs.contains(prefix);
+        self.datapath.write_routes(&self.routes_with(Some(&present)), may_be_gone).await;
+    }
+
+    fn all_routes(&self) -> RouteTable {
+        self.routes_with(self.mesh.is_complete().then(|| self.mesh.remote_nodes()).as_deref())
+    }
+
+    fn routes_with(&self, remote_nodes: Option<&[MeshNode]>) -> RouteTable {
         let interfaces = self.endpoints.interfaces();
         let pods = self.endpoints.iter();
         let pods = pods.filter_map(|record| Some((record.address, *interfaces.get(&record.attachment)?)));
-        let remote_nodes = self.mesh.is_complete().then(|| self.mesh.remote_nodes());
         desired_routes(
             self.datapath.network(),
             self.endpoints.cidr(),
             pods,
-            remote_nodes.as_deref(),
+            remote_nodes,
             self.inputs.announced.borrow().held.as_ref(),
             self.datapath.routes(),
         )
     }
 
+    fn update_probe_targets(&self, scope: PassScope, nodes: &[NodeChange]) {
+        if scope == PassScope::Everything {
+            send_if_changed(&self.outputs.probe_targets, self.probe_targets());
+        } else if !nodes.is_empty() {
+            self.outputs.probe_targets.send_modify(|targets| {
+                for NodeChange { name, after, .. } in nodes {
+                    targets.remove(name);
+                    targets.extend(after.as_ref().and_then(|node| self.probe_target(node)));
+                }
+            });
+        }
+    }
+
     fn probe_targets(&self) -> Targets {
+        self.mesh.remote_nodes().iter().filter_map(|node| self.probe_target(node)).collect()
+    }
+
+    /// `None` if the node has no addresses in the IP families of this one.
+    fn probe_target(&self, node: &MeshNode) -> Option<(NodeRef, TargetAddresses)> {
         let cidr = self.endpoints.cidr();
-        let nodes = self.mesh.remote_nodes().into_iter();
-        let target = |node: MeshNode| {
-            let usable = |all: Vec<IpAddr>| all.into_iter().find(|address| cidr.has_family_of(*address));
-            Some((node.name, TargetAddresses { health: usable(node.health)?, router: usable(node.routers)? }))
-        };
-        nodes.filter_map(target).collect()
+        let usable = |all: &[IpAddr]| all.iter().copied().find(|address| cidr.has_family_of(*address));
+        Some((
+            node.name.clone(),
+            TargetAddresses { health: usable(&node.health)?, router: usable(&node.routers)? },
+        ))
     }
 
     fn publish_status(&self) {

@@ -35,6 +35,13 @@ pub(crate) struct Route {
     pub(crate) mtu: Option<u32>,
 }
 
+impl Route {
+    /// Whether it leads to the pods of another node. Only those routes have a source.
+    pub(crate) const fn is_to_node(&self) -> bool {
+        self.source.is_some()
+    }
+}
+
 /// Routes by destination.
 pub(crate) type RouteTable = BTreeMap<IpPrefix, Route>;
 
@@ -47,22 +54,29 @@ pub(crate) enum RouteChange {
     Remove(IpPrefix, Route),
 }
 
-/// Returns the changes that turn `actual` into `desired`.
+/// Returns the changes that turn `actual` into `desired`. Other routes stay, unless they `may_be_gone`.
 ///
 /// Additions come first, so that an address that moves between prefixes always has a route.
-pub(crate) fn plan(desired: &RouteTable, actual: &RouteTable) -> Vec<RouteChange> {
+pub(crate) fn plan(
+    desired: &RouteTable,
+    actual: &RouteTable,
+    may_be_gone: impl Fn(&IpPrefix, &Route) -> bool,
+) -> Vec<RouteChange> {
     let added = desired.iter().filter_map(|(prefix, route)| match actual.get(prefix) {
         None => Some(RouteChange::Add(*prefix, *route)),
         Some(now) => (now != route).then_some(RouteChange::Replace(*prefix, *route)),
     });
-    let gone = actual.iter().filter(|(prefix, _)| !desired.contains_key(prefix));
+    let gone =
+        actual.iter().filter(|(prefix, route)| may_be_gone(prefix, route) && !desired.contains_key(prefix));
     added.chain(gone.map(|(prefix, route)| RouteChange::Remove(*prefix, *route))).collect()
 }
 
 impl RouteChange {
-    pub(crate) fn destination(self) -> IpPrefix {
+    pub(crate) const fn route(self) -> (IpPrefix, Route) {
         match self {
-            Self::Add(prefix, _) | Self::Replace(prefix, _) | Self::Remove(prefix, _) => prefix,
+            Self::Add(prefix, route) | Self::Replace(prefix, route) | Self::Remove(prefix, route) => {
+                (prefix, route)
+            }
         }
     }
 
@@ -234,15 +248,15 @@ mod tests {
     proptest! {
         #[test]
         fn plans_converge(desired in any_table(), actual in any_table()) {
-            let after = applied(&actual, &plan(&desired, &actual));
+            let after = applied(&actual, &plan(&desired, &actual, |_, _| true));
             prop_assert_eq!(&after, &desired);
-            prop_assert!(plan(&desired, &after).is_empty());
+            prop_assert!(plan(&desired, &after, |_, _| true).is_empty());
         }
 
         /// A destination of both tables has a route after each change.
         #[test]
         fn plans_leave_no_gap(desired in any_table(), actual in any_table()) {
-            let changes = plan(&desired, &actual);
+            let changes = plan(&desired, &actual, |_, _| true);
             for done in 0..=changes.len() {
                 let between = applied(&actual, &changes[..done]);
                 let lasting = desired.keys().filter(|prefix| actual.contains_key(prefix));

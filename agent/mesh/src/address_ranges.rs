@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use landbridge_bpf_maps::{Address, CidrKey, IPV4_PREFIX_BITS};
 use landbridge_kvstore_schema::IpPrefix;
@@ -33,6 +34,21 @@ impl Range {
         Self { first: bits(address) & !host, last: bits(address) | host }
     }
 
+    /// The [blocks](Self::block) of the first and of the last address of a prefix.
+    pub(crate) fn blocks(self) -> RangeInclusive<Self> {
+        let block = |bits: u128| Self::block(Address(bits.to_be_bytes()).into());
+        block(self.first)..=block(self.last)
+    }
+
+    /// The distance between the first and the last address.
+    pub(crate) const fn span(self) -> u128 {
+        self.last - self.first
+    }
+
+    pub(crate) const fn overlaps(self, other: Self) -> bool {
+        self.first <= other.last && other.first <= self.last
+    }
+
     /// Whether the range has special-purpose addresses, which cannot belong to a cluster.
     ///
     /// These are `0.0.0.0/8`, loopback, link-local, multicast, and all above multicast (RFC 6890).
@@ -49,8 +65,8 @@ impl Range {
             v6(0xfe80, 0xfebf),
             v6(0xff00, 0xffff),
         ]
-        .iter()
-        .any(|(first, last)| self.first <= *last && *first <= self.last)
+        .into_iter()
+        .any(|(first, last)| self.overlaps(Self { first, last }))
     }
 
     /// The address at `offset` from the first one; `None` if the range is too short.
@@ -127,6 +143,11 @@ impl<T> Ranges<T> {
         if !self.overlaps(range) {
             self.by_first.insert(range.first, (range.last, owner));
         }
+    }
+
+    /// Removes the range that starts at the same address as `range`.
+    pub(crate) fn remove(&mut self, range: Range) {
+        self.by_first.remove(&range.first);
     }
 }
 

@@ -53,7 +53,7 @@ impl Services<'_> {
         let backends =
             (service.external.traffic == TrafficPolicy::Local).then(|| self.backend_nodes(service));
         let cluster = &self.local.cluster;
-        let nodes = self.topology.nodes().iter().map(|MeshNode { name, .. }| name);
+        let nodes = self.topology.local_nodes().map(|MeshNode { name, .. }| name);
         let rank = |node: &NodeRef| {
             let has_no_ready = match &backends {
                 None => false,
@@ -65,7 +65,7 @@ impl Services<'_> {
             let is_excluded = record.is_some_and(|record| record.labels.contains_key(EXCLUDED));
             Some([is_unreachable, has_no_ready, is_drained, is_excluded])
         };
-        nodes.filter(|node| node.cluster == *cluster).filter_map(|node| Some((node, rank(node)?))).collect()
+        nodes.filter_map(|node| Some((node, rank(node)?))).collect()
     }
 
     /// Returns the nodes with backends of a service, and whether one of these is ready.

@@ -167,13 +167,16 @@ impl Prober {
         }
     }
 
-    /// Sets the targets. Existing targets keep their state, even if their address changes.
-    pub fn set_targets(&mut self, now: Instant, targets: BTreeMap<NodeRef, IpAddr>) {
-        self.targets.retain(|node| targets.contains_key(node));
-        self.last_changes.retain(|_, (node, _)| targets.contains_key(node));
+    /// Adds targets, or removes those without an address. Existing targets keep their state, even if their address changes.
+    pub fn change_targets(&mut self, now: Instant, changes: BTreeMap<NodeRef, Option<IpAddr>>) {
+        self.last_changes.retain(|_, (node, _)| changes.get(node).is_none_or(Option::is_some));
         // Spreads the probes over an interval, so that a thousand targets are not probed at once.
-        let times = spread(now, self.options.interval, targets.len());
-        for ((node, address), first_probe) in targets.into_iter().zip(times) {
+        let times = spread(now, self.options.interval, changes.len());
+        for ((node, address), first_probe) in changes.into_iter().zip(times) {
+            let Some(address) = address else {
+                self.targets.remove(&node);
+                continue;
+            };
             if self.targets.update(&node, |target| target.set_address(address, now)).is_none() {
                 self.targets.insert(node, Target::new(address, first_probe, &self.options));
             }

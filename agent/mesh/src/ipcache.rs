@@ -22,15 +22,19 @@ use landbridge_kvstore_schema::{ClusterName, IpOrPrefix, IpPrefix, NumericIdenti
 use crate::address_ranges::{Range, cidr_key, covers};
 use crate::node_numbers::NodeNumbers;
 use crate::records::{IpOwner, Records};
-use crate::topology::{Claim, NodeRef, Topology};
+use crate::topology::{Claim, MeshNode, NodeRef, Topology};
 use crate::{LocalNode, Problem};
 
-/// Builder for the `IPCACHE` and `CIDRS` maps.
+/// The entry of an address of this node.
+const HOST: IpcacheEntry = IpcacheEntry { identity: identity::HOST, node: NodeNumber::NONE };
+
+/// Builder for the `IPCACHE` map.
 pub(crate) struct Ipcache<'a> {
     local: &'a LocalNode,
     topology: &'a Topology,
     numbers: &'a NodeNumbers,
     pub(crate) addresses: BTreeMap<Address, IpcacheEntry>,
+    /// The entries of records about several addresses.
     pub(crate) cidrs: BTreeMap<CidrKey, IpcacheEntry>,
     /// Whether a record is about several addresses. Landbridge publishes no such records, Cilium may.
     pub(crate) has_cidr_records: bool,
@@ -43,38 +47,37 @@ impl<'a> Ipcache<'a> {
         Self { local, topology, numbers, addresses, cidrs, has_cidr_records: false, problems }
     }
 
-    /// Adds addresses and pod CIDRs of all nodes.
-    pub(crate) fn add_nodes(&mut self) {
-        for node in self.topology.nodes() {
-            let (identity, number) = if self.local.is_this_node(&node.name) {
-                (identity::HOST, Some(NodeNumber::NONE))
-            } else {
-                (identity::REMOTE_NODE, self.numbers.get(&node.name))
-            };
-            // The address where tunnels end is reached without a tunnel. All other addresses of a node are
-            // reached through it, because without a tunnel nothing proves who the sender is.
-            for ip in &node.internal {
-                let tunnel = number.filter(|_| *ip != node.underlay).unwrap_or_default();
-                self.addresses.entry(Address::from(*ip)).or_insert(IpcacheEntry { identity, node: tunnel });
-            }
-            let Some(number) = number else { continue };
-            for ip in node.overlay_addresses() {
-                self.addresses.entry(Address::from(ip)).or_insert(IpcacheEntry { identity, node: number });
-            }
-            if number != NodeNumber::NONE {
-                let (unknown_pod, _) = node.cluster_id.identities().into_inner();
-                let entry = IpcacheEntry { identity: unknown_pod.0, node: number };
-                self.cidrs.extend(node.pod_cidrs.iter().map(|cidr| (cidr_key(*cidr), entry)));
-            }
+    /// Adds the addresses of all nodes. `own` are further addresses of this node.
+    pub(crate) fn add_nodes(&mut self, own: &BTreeSet<IpAddr>) {
+        let of_nodes: Vec<_> = self.topology.nodes().flat_map(|node| self.addresses_of(node)).collect();
+        for (address, entry) in of_nodes.into_iter().chain(own.iter().map(|ip| (Address::from(*ip), HOST))) {
+            self.addresses.entry(address).or_insert(entry);
         }
     }
 
-    /// Adds further addresses of this node.
-    pub(crate) fn add_this_node(&mut self, addresses: &BTreeSet<IpAddr>) {
-        let entry = IpcacheEntry { identity: identity::HOST, node: NodeNumber::NONE };
-        for address in addresses {
-            self.addresses.entry(Address::from(*address)).or_insert(entry);
-        }
+    /// The entry that [`Ipcache::add_nodes`] adds for an address.
+    pub(crate) fn entry_of_node(&self, ip: IpAddr, own: &BTreeSet<IpAddr>) -> Option<IpcacheEntry> {
+        let address = Address::from(ip);
+        let mut of_node = self.topology.node_with(ip).into_iter().flat_map(|node| self.addresses_of(node));
+        let of_node = of_node.find_map(|(other, entry)| (other == address).then_some(entry));
+        of_node.or_else(|| own.contains(&ip.to_canonical()).then_some(HOST))
+    }
+
+    /// The addresses of a node itself. If one is there twice, the first entry counts.
+    fn addresses_of(&self, node: &'a MeshNode) -> impl Iterator<Item = (Address, IpcacheEntry)> + use<'a> {
+        let (identity, number) = if self.local.is_this_node(&node.name) {
+            (identity::HOST, Some(NodeNumber::NONE))
+        } else {
+            (identity::REMOTE_NODE, self.numbers.get(&node.name))
+        };
+        // The address where tunnels end is reached without a tunnel. All other addresses of a node are
+        // reached through it, because without a tunnel nothing proves who the sender is.
+        let internal = node
+            .internal
+            .iter()
+            .map(move |ip| (*ip, number.filter(|_| *ip != node.underlay).unwrap_or_default()));
+        let overlay = node.overlay_addresses().filter_map(move |ip| Some((ip, number?)));
+        internal.chain(overlay).map(move |(ip, node)| (Address::from(ip), IpcacheEntry { identity, node }))
     }
 
     /// Adds the IP records of a cluster.
@@ -135,6 +138,16 @@ impl<'a> Ipcache<'a> {
 /// The entry of a pod of this node.
 pub(crate) const fn local_entry(endpoint: &Endpoint) -> IpcacheEntry {
     IpcacheEntry { identity: endpoint.identity, node: NodeNumber::NONE }
+}
+
+/// The entries for the pod CIDRs of another node.
+pub(crate) fn pod_cidrs(
+    number: NodeNumber,
+    node: &MeshNode,
+) -> impl Iterator<Item = (CidrKey, IpcacheEntry)> {
+    let (unknown_pod, _) = node.cluster_id.identities().into_inner();
+    let entry = IpcacheEntry { identity: unknown_pod.0, node: number };
+    node.pod_cidrs.iter().map(move |cidr| (cidr_key(*cidr), entry))
 }
 
 /// Marks the service CIDRs, in which only services have addresses. They override the smaller CIDRs of policies.

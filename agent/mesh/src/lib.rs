@@ -54,7 +54,7 @@ pub use map_contents::{MapContents, MapWrite, ServiceSpec};
 pub use map_limits::{FullMap, MapLimits};
 pub use mesh::{
     AddressName, Arrival, ClusterPart, Departure, Destination, FirstPacket, LiveMaps, LocalEndpoint,
-    LocalNode, Mesh, MissingPeer, MissingRule, Obstacle, Part, Pass, PassScope, Question, Sender,
+    LocalNode, Mesh, MissingPeer, MissingRule, NodeChange, Obstacle, Part, Pass, PassScope, Question, Sender,
     ServiceAddressError, Step, StepKind, UnknownPart, Way,
 };
 pub use policy::{NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch, PolicyName};

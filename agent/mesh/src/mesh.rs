@@ -38,7 +38,7 @@ use block_users::BlockUsers;
 use changes::Changes;
 pub use faults::{ClusterPart, Part, UnknownPart};
 use pass::LastPass;
-pub use pass::{Pass, PassScope};
+pub use pass::{NodeChange, Pass, PassScope};
 pub use service_address::ServiceAddressError;
 pub use trace::{
     Arrival, Departure, Destination, FirstPacket, LiveMaps, MissingPeer, MissingRule, Obstacle, Question,
@@ -390,16 +390,25 @@ impl Mesh {
         std::iter::once((&self.local.cluster, &self.own)).chain(peers)
     }
 
+    fn records_of(&self, cluster: &ClusterName) -> Option<&Records> {
+        if *cluster == self.local.cluster {
+            return Some(&self.own);
+        }
+        self.peers.get(cluster).map(|peer| &peer.records)
+    }
+
     /// The topology of the last pass, or a new one if it may have changed since.
     fn current_topology(&self) -> Cow<'_, Topology> {
-        let is_same =
-            self.changes.as_ref().is_some_and(|changes| !changes.nodes && changes.redefined.is_empty());
+        let is_same = self
+            .changes
+            .as_ref()
+            .is_some_and(|changes| changes.nodes.is_empty() && changes.redefined.is_empty());
         let last = self.last_topology.as_ref().filter(|_| is_same);
         last.map_or_else(|| Cow::Owned(self.topology()), Cow::Borrowed)
     }
 
     fn other_nodes<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = &'a MeshNode> {
-        topology.nodes().iter().filter(|node| !self.local.is_this_node(&node.name))
+        topology.nodes().filter(|node| !self.local.is_this_node(&node.name))
     }
 
     fn topology(&self) -> Topology {
@@ -411,12 +420,9 @@ impl Mesh {
         };
         let this = self.own_node().map(|node| (&self.local.cluster, self.local.id, node));
         let nodes = this.into_iter().chain(nodes.filter(|(cluster, _, node)| !is_this(cluster, node)));
-        let mut topology = Topology::new(&self.local.cluster, self.service_addresses(), nodes);
         // Without an IPv4 address, this node can send tunnels to IPv6 addresses only.
-        if self.this_node().is_some_and(|node| node.underlay.is_ipv6()) {
-            topology.prefer_ipv6();
-        }
-        topology
+        let prefers_ipv6 = self.this_node().is_some_and(|node| node.underlay.is_ipv6());
+        Topology::new(&self.local.cluster, prefers_ipv6, self.service_addresses(), nodes)
     }
 
     fn service_parts<'a>(

@@ -15,18 +15,27 @@ use landbridge_bpf_maps::{Address, NODES_LEN, NodeEntry, NodeNumber};
 
 use crate::topology::{MeshNode, NodeRef};
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct NodeNumbers {
     used: BTreeMap<NodeRef, NodeNumber>,
     /// Numbers from the maps whose node is not known yet, because maps have no node names.
     found: BTreeSet<(NodeEntry, NodeNumber)>,
+    /// The free numbers are these, and all from `end` on.
+    gaps: BTreeSet<NodeNumber>,
+    end: u32,
 }
 
 impl NodeNumbers {
     pub(crate) fn new(found: &BTreeMap<NodeNumber, NodeEntry>) -> Self {
-        let found =
-            found.iter().filter(|(number, entry)| **number != NodeNumber::NONE && !entry.underlay.is_none());
-        Self { used: BTreeMap::new(), found: found.map(|(number, entry)| (*entry, *number)).collect() }
+        let mut found = found.clone();
+        found.retain(|number, entry| *number != NodeNumber::NONE && !entry.underlay.is_none());
+        let end = found.last_key_value().map_or(1, |(last, _)| last.0 + 1);
+        Self {
+            used: BTreeMap::new(),
+            gaps: (1..end).map(NodeNumber).filter(|number| !found.contains_key(number)).collect(),
+            end,
+            found: found.into_iter().map(|(number, entry)| (entry, number)).collect(),
+        }
     }
 
     /// Assigns a number to each of `nodes` and releases the numbers of other nodes. Returns the nodes without
@@ -34,39 +43,44 @@ impl NodeNumbers {
     ///
     /// With `keep`, it releases no numbers. Use it while `nodes` may be incomplete.
     pub(crate) fn assign<'a>(&mut self, nodes: &[&'a MeshNode], keep: bool) -> Vec<&'a MeshNode> {
-        for node in nodes.iter().filter(|node| !self.used.contains_key(&node.name)).collect::<Vec<_>>() {
-            let first = (entry(node), NodeNumber::NONE);
-            let found = self.found.range(first..).next().copied().filter(|(found, _)| *found == first.0);
-            if let Some(found) = found {
-                self.found.remove(&found);
-                self.used.insert(node.name.clone(), found.1);
-            }
-        }
-        // Includes the numbers that are released now, so that they are free only in the next update.
-        let mut in_use: BTreeSet<_> =
-            self.used.values().chain(self.found.iter().map(|(_, number)| number)).copied().collect();
+        let without = nodes.iter().copied().filter(|node| self.add(node).is_none()).collect();
         if !keep {
             let present: BTreeSet<_> = nodes.iter().map(|node| &node.name).collect();
-            self.found.clear();
-            self.used.retain(|name, _| present.contains(name));
-        }
-        let mut next = 1;
-        let mut without = Vec::new();
-        for node in nodes {
-            if self.used.contains_key(&node.name) {
-                continue;
-            }
-            while in_use.contains(&NodeNumber(next)) {
-                next += 1;
-            }
-            if next >= NODES_LEN {
-                without.push(*node);
-                continue;
-            }
-            in_use.insert(NodeNumber(next));
-            self.used.insert(node.name.clone(), NodeNumber(next));
+            self.gaps.extend(std::mem::take(&mut self.found).into_iter().map(|(_, number)| number));
+            let gone = self.used.extract_if(.., |name, _| !present.contains(name));
+            self.gaps.extend(gone.map(|(_, number)| number));
         }
         without
+    }
+
+    /// Returns the number of a node, and assigns one if it is new. `None` if none is free.
+    pub(crate) fn add(&mut self, node: &MeshNode) -> Option<NodeNumber> {
+        if let Some(number) = self.get(&node.name) {
+            return Some(number);
+        }
+        let number = self.take_found(entry(node)).or_else(|| self.take_free())?;
+        self.used.insert(node.name.clone(), number);
+        Some(number)
+    }
+
+    /// Releases the number of a node. In one update, [add](Self::add) all new nodes before.
+    pub(crate) fn release(&mut self, node: &NodeRef) {
+        self.gaps.extend(self.used.remove(node));
+    }
+
+    fn take_found(&mut self, entry: NodeEntry) -> Option<NodeNumber> {
+        let found =
+            *self.found.range((entry, NodeNumber::NONE)..).next().filter(|(found, _)| *found == entry)?;
+        self.found.remove(&found);
+        Some(found.1)
+    }
+
+    fn take_free(&mut self) -> Option<NodeNumber> {
+        if self.gaps.is_empty() && self.end < NODES_LEN {
+            self.gaps.insert(NodeNumber(self.end));
+            self.end += 1;
+        }
+        self.gaps.pop_first()
     }
 
     /// The number of a node; `None` for this node and for nodes without a number.

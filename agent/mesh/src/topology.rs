@@ -9,9 +9,11 @@
 //! - If a node loses one of its addresses or pod CIDRs, it is ignored completely. Otherwise this node might
 //!   send packets for its pods to another machine.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
     AddressType, ClusterId, ClusterName, IpOrPrefix, IpPrefix, Node, ObjectName,
@@ -102,6 +104,11 @@ impl MeshNode {
         self.internal.iter().copied().chain(external)
     }
 
+    /// The ranges of its [claims](Self::claims).
+    fn ranges(&self) -> impl Iterator<Item = Range> {
+        self.claims().map(|claim| Range::prefix(claim.covered()))
+    }
+
     /// Whether the address belongs to the node itself, not to one of its pods.
     pub(crate) fn has(&self, ip: IpAddr) -> bool {
         self.overlay_addresses().chain(self.underlay_addresses()).any(|own| own == ip)
@@ -151,11 +158,13 @@ pub(crate) struct Topology {
     local: ClusterName,
     /// Service addresses of this cluster.
     services: Ranges<()>,
-    nodes: Vec<MeshNode>,
-    /// Pod CIDRs and underlay addresses, with the index of their node.
-    ranges: Ranges<usize>,
-    /// Indexes of nodes by cluster and underlay address. Records of pods refer to their node by this address.
-    by_underlay: BTreeMap<ClusterName, BTreeMap<IpAddr, usize>>,
+    /// See [`Topology::new`].
+    prefers_ipv6: bool,
+    nodes: BTreeMap<ClusterName, BTreeMap<ObjectName, Arc<MeshNode>>>,
+    /// Pod CIDRs and underlay addresses, with their node.
+    ranges: Ranges<Arc<MeshNode>>,
+    /// The other nodes, with the addresses that they claim.
+    ignored: BTreeMap<NodeRef, Vec<Range>>,
     problems: Vec<Problem>,
 }
 
@@ -170,70 +179,124 @@ pub(crate) enum Claim<'a> {
 
 impl Topology {
     /// Accepts `nodes` in their order, unless their addresses belong to an earlier node or to `services`.
+    ///
+    /// With `prefers_ipv6`, tunnels end at an IPv6 address of a node, if it has one.
     pub(crate) fn new<'a>(
         local: &ClusterName,
+        prefers_ipv6: bool,
         services: impl Iterator<Item = IpAddr>,
         nodes: impl Iterator<Item = (&'a ClusterName, ClusterId, &'a Node)>,
     ) -> Self {
         let mut topology = Self {
             local: local.clone(),
             services: services.map(Range::address).collect(),
-            nodes: Vec::new(),
+            prefers_ipv6,
+            nodes: BTreeMap::new(),
             ranges: Ranges::default(),
-            by_underlay: BTreeMap::new(),
+            ignored: BTreeMap::new(),
             problems: Vec::new(),
         };
-        for (cluster, cluster_id, node) in nodes {
-            if let Some(node) = MeshNode::new(cluster, cluster_id, node) {
-                topology.insert(node);
+        for (cluster, cluster_id, record) in nodes {
+            let name = || NodeRef { cluster: cluster.clone(), node: record.name.clone() };
+            let Some(node) = MeshNode::new(cluster, cluster_id, record) else {
+                topology.ignored.insert(name(), Vec::new());
+                topology.problems.push(Problem::NodeWithoutAddress { node: name() });
+                continue;
+            };
+            if let Some((address, owner)) = topology.taken_claim(&node) {
+                topology.ignored.insert(name(), node.ranges().collect());
+                topology.problems.push(Problem::NodeClaim { node: name(), address, owner });
             } else {
-                let node = NodeRef { cluster: cluster.clone(), node: node.name.clone() };
-                topology.problems.push(Problem::NodeWithoutAddress { node });
+                topology.insert(node);
             }
         }
         topology
     }
 
-    /// Whether other nodes may be accepted if a service gets or loses one of these addresses.
-    pub(crate) fn depends_on_services_in(&self, addresses: &Ranges<()>) -> bool {
-        let mut claims = self.nodes.iter().flat_map(MeshNode::claims);
-        !self.problems.is_empty() || claims.any(|claim| addresses.overlaps(Range::prefix(claim.covered())))
-    }
-
-    /// Replaces the addresses of services. No node may [depend](Self::depends_on_services_in) on the changed ones.
-    pub(crate) fn set_services(&mut self, services: impl Iterator<Item = IpAddr>) {
-        self.services = services.map(Range::address).collect();
-    }
-
-    /// Lets tunnels to all nodes end at an IPv6 address, if they have one.
-    pub(crate) fn prefer_ipv6(&mut self) {
-        for node in &mut self.nodes {
-            node.underlay = node.internal.iter().copied().find(IpAddr::is_ipv6).unwrap_or(node.underlay);
+    /// Replaces single nodes by their present records, which are `None` for nodes that are gone.
+    ///
+    /// Returns `None` if the precedence of nodes matters, because one is ignored or two claim an address. The topology
+    /// has to be [built again](Self::new) then, and all other nodes are as before.
+    pub(crate) fn replace_nodes(&mut self, records: &[(&NodeRef, Option<(ClusterId, &Node)>)]) -> Option<()> {
+        // A node may get the addresses of another one that has changed.
+        for (name, _) in records {
+            if self.ignored.contains_key(name) {
+                return None;
+            }
+            if self.remove(name).is_some_and(|node| self.is_contested(&node)) {
+                return None;
+            }
         }
+        for (name, record) in records {
+            let Some((cluster_id, record)) = record else { continue };
+            let node = MeshNode::new(&name.cluster, *cluster_id, record)?;
+            if self.is_contested(&node) || self.taken_claim(&node).is_some() {
+                return None;
+            }
+            self.insert(node);
+        }
+        Some(())
     }
 
-    fn insert(&mut self, node: MeshNode) {
-        let taken = node.claims().find_map(|claim| {
+    /// Replaces the addresses of services, of which only `changed` are new or gone.
+    ///
+    /// Returns `None` if a node claims one of those. The topology has to be [built again](Self::new) then.
+    pub(crate) fn replace_services(
+        &mut self,
+        changed: &BTreeSet<IpPrefix>,
+        services: impl Iterator<Item = IpAddr>,
+    ) -> Option<()> {
+        let mut ranges = changed.iter().copied().map(Range::prefix);
+        if ranges.any(|range| self.ranges.overlaps(range) || self.has_ignored_claim(range)) {
+            return None;
+        }
+        if !changed.is_empty() {
+            self.services = services.map(Range::address).collect();
+        }
+        Some(())
+    }
+
+    fn is_contested(&self, node: &MeshNode) -> bool {
+        node.ranges().any(|range| self.has_ignored_claim(range))
+    }
+
+    fn has_ignored_claim(&self, range: Range) -> bool {
+        self.ignored.values().flatten().any(|claim| claim.overlaps(range))
+    }
+
+    /// The first claim of a new node that it cannot have, with the owner.
+    fn taken_claim(&self, node: &MeshNode) -> Option<(String, AddressOwner)> {
+        node.claims().find_map(|claim| {
             let owner = self.owner(&node.name.cluster, Range::prefix(claim.covered()))?;
             Some((claim.to_string(), owner))
-        });
-        if let Some((address, owner)) = taken {
-            self.problems.push(Problem::NodeClaim { node: node.name, address, owner });
-            return;
+        })
+    }
+
+    fn insert(&mut self, mut node: MeshNode) {
+        if self.prefers_ipv6 {
+            node.underlay = node.internal.iter().copied().find(IpAddr::is_ipv6).unwrap_or(node.underlay);
         }
-        let index = self.nodes.len();
-        for claim in node.claims() {
-            // A record may have an address twice, or an underlay address within a pod CIDR.
-            self.ranges.insert_if_free(Range::prefix(claim.covered()), index);
+        let node = Arc::new(node);
+        // A record may have an address twice, or one range within another. The larger one has to stay.
+        let mut ranges: Vec<Range> = node.ranges().collect();
+        ranges.sort_unstable_by_key(|range| Reverse(range.span()));
+        for range in ranges {
+            self.ranges.insert_if_free(range, Arc::clone(&node));
         }
-        let by_underlay = self.by_underlay.entry(node.name.cluster.clone()).or_default();
-        by_underlay.extend(node.underlay_addresses().map(|ip| (ip, index)));
-        self.nodes.push(node);
+        self.nodes.entry(node.name.cluster.clone()).or_default().insert(node.name.node.clone(), node);
+    }
+
+    fn remove(&mut self, name: &NodeRef) -> Option<Arc<MeshNode>> {
+        let node = self.nodes.get_mut(&name.cluster)?.remove(&name.node)?;
+        for range in node.ranges() {
+            self.ranges.remove(range);
+        }
+        Some(node)
     }
 
     /// The owner of an address in `range`, if a new node of `cluster` cannot have it.
     fn owner(&self, cluster: &ClusterName, range: Range) -> Option<AddressOwner> {
-        let node = self.ranges.overlapping(range).next().map(|index| self.nodes[*index].name.clone());
+        let node = self.nodes_in(range).next().map(|node| node.name.clone());
         node.map(AddressOwner::Node).or_else(|| self.owner_besides_nodes(cluster, range))
     }
 
@@ -248,9 +311,24 @@ impl Topology {
         }
     }
 
-    /// The accepted nodes by precedence.
-    pub(crate) fn nodes(&self) -> &[MeshNode] {
-        &self.nodes
+    /// The accepted nodes: first those of this cluster, then all others by name.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &MeshNode> {
+        let others = self.nodes.iter().filter(|(cluster, _)| **cluster != self.local);
+        self.local_nodes().chain(others.flat_map(|(_, nodes)| nodes.values().map(Arc::as_ref)))
+    }
+
+    /// The accepted nodes of this cluster.
+    pub(crate) fn local_nodes(&self) -> impl Iterator<Item = &MeshNode> {
+        self.nodes.get(&self.local).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
+    }
+
+    pub(crate) fn node(&self, name: &NodeRef) -> Option<&MeshNode> {
+        self.nodes.get(&name.cluster)?.get(&name.node).map(Arc::as_ref)
+    }
+
+    /// The nodes with an address or a pod CIDR in `range`, once for each.
+    pub(crate) fn nodes_in(&self, range: Range) -> impl Iterator<Item = &MeshNode> {
+        self.ranges.overlapping(range).map(Arc::as_ref)
     }
 
     /// Why other nodes are ignored.
@@ -260,12 +338,13 @@ impl Topology {
 
     /// The node of `cluster` with the underlay address `ip`.
     pub(crate) fn node_at(&self, cluster: &ClusterName, ip: IpAddr) -> Option<&MeshNode> {
-        self.by_underlay.get(cluster)?.get(&ip).map(|index| &self.nodes[*index])
+        self.node_with(ip)
+            .filter(|node| node.name.cluster == *cluster && node.underlay_addresses().any(|own| own == ip))
     }
 
     /// The node that `ip` belongs to, either itself or as the address of a pod.
     pub(crate) fn node_with(&self, ip: IpAddr) -> Option<&MeshNode> {
-        self.ranges.overlapping(Range::address(ip)).next().map(|index| &self.nodes[*index])
+        self.nodes_in(Range::address(ip)).next()
     }
 
     /// Whether a pod of `cluster` may have `address`.
@@ -276,13 +355,12 @@ impl Topology {
     /// Finds the owner of `range` from the perspective of `cluster`. Owners in other clusters have
     /// precedence.
     pub(crate) fn claim(&self, cluster: &ClusterName, range: Range) -> Claim<'_> {
-        let owners = || self.ranges.overlapping(range).map(|index| &self.nodes[*index]);
-        if let Some(node) = owners().find(|node| node.name.cluster != *cluster) {
+        if let Some(node) = self.nodes_in(range).find(|node| node.name.cluster != *cluster) {
             return Claim::Foreign(AddressOwner::Node(node.name.clone()));
         }
         if let Some(owner) = self.owner_besides_nodes(cluster, range) {
             return Claim::Foreign(owner);
         }
-        owners().next().map_or(Claim::Free, Claim::Own)
+        self.nodes_in(range).next().map_or(Claim::Free, Claim::Own)
     }
 }

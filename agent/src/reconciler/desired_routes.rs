@@ -29,10 +29,9 @@ pub(super) fn desired_routes(
     announced: Option<&BTreeSet<IpAddr>>,
     current: &RouteTable,
 ) -> RouteTable {
-    // Only routes to nodes have a source.
     let kept = |is_to_node: bool| {
         let kept = current.iter().filter(move |(_, route)| {
-            route.interface == Some(network.overlay) && route.source.is_some() == is_to_node
+            route.interface == Some(network.overlay) && route.is_to_node() == is_to_node
         });
         kept.map(|(prefix, route)| (*prefix, *route))
     };

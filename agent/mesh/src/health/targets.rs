@@ -54,9 +54,9 @@ impl Targets {
         self.by_node.insert(node, target);
     }
 
-    pub(super) fn retain(&mut self, keep: impl Fn(&NodeRef) -> bool) {
-        for (node, target) in self.by_node.extract_if(.., |node, _| !keep(node)) {
-            self.indexes.replace(&node, Indexed::of(&target, &self.options), Indexed::default());
+    pub(super) fn remove(&mut self, node: &NodeRef) {
+        if let Some(target) = self.by_node.remove(node) {
+            self.indexes.replace(node, Indexed::of(&target, &self.options), Indexed::default());
         }
     }
 
@@ -170,7 +170,7 @@ mod tests {
         assert!(!targets.has_new() && targets.reachability().lost.contains(&node));
         assert_eq!(targets.reachability_changes(), 2, "first unreachable, then lost");
 
-        targets.retain(|_| false);
+        targets.remove(&node);
         assert_eq!((targets.reachability(), targets.deadline()), (&Reachability::default(), None));
     }
 }

@@ -99,8 +99,9 @@ impl Mesh {
 
     /// Returns the nodes of this cluster, including this node.
     pub fn cluster_nodes(&self) -> Vec<MeshNode> {
-        let others = self.remote_nodes().into_iter().filter(|node| node.name.cluster == self.local.cluster);
-        self.this_node().into_iter().chain(others).collect()
+        let topology = self.current_topology();
+        let others = topology.local_nodes().filter(|node| !self.local.is_this_node(&node.name));
+        self.this_node().into_iter().chain(others.cloned()).collect()
     }
 
     fn owner_name(&self, address: IpAddr) -> Option<AddressName> {

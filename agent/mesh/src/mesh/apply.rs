@@ -281,7 +281,7 @@ impl Mesh {
     fn check_claim(&mut self, cluster: &ClusterName, key: &str, name: &RecordName) -> Result<(), ApplyError> {
         let own = self.own_topology.take().unwrap_or_else(|| {
             let nodes = self.own.nodes().values().map(|node| (&self.local.cluster, self.local.id, node));
-            Topology::new(&self.local.cluster, self.service_addresses(), nodes)
+            Topology::new(&self.local.cluster, false, self.service_addresses(), nodes)
         });
         let claims: Vec<IpOrPrefix> = match (name, self.peers.get(cluster)) {
             (RecordName::Ip(ip), _) => vec![*ip],

@@ -41,4 +41,9 @@ impl BlockUsers {
     pub(super) fn of(&self, address: IpAddr) -> impl Iterator<Item = &ClusterName> {
         self.0.get(&Range::block(address)).into_iter().flatten()
     }
+
+    /// The peers that may have a record about an address in `range`.
+    pub(super) fn within(&self, range: Range) -> BTreeSet<&ClusterName> {
+        self.0.range(range.blocks()).flat_map(|(_, users)| users).collect()
+    }
 }

@@ -4,14 +4,15 @@
 //! |---|---|
 //! | address of a pod on another node | its entry in the ipcache |
 //! | backends of a service, or their shares in a slow start | its frontends |
-//! | service with cluster IPs only | its frontends; the nodes, if one has its address or is ignored |
+//! | service with cluster IPs only | its frontends |
 //! | identity that no rule of this node selects, and no pod of this node has | nothing |
 //! | other identity, policy, or pod of this node | the rules of this node |
-//! | other node | the nodes, its pods, the services with backends there, and the rules of this node |
+//! | other node | its entries, its pods, the services with backends there, and the rules of this node |
 //! | reachable nodes of another cluster | the services that it exports |
 //! | other service, host port, shares of traffic, reachable nodes of this cluster | all services |
 //! | this node, configuration of a cluster, service CIDRs, record about a range of addresses | everything |
 //!
+//! If a node or cluster IP has an address that a further node claims, the owners of all nodes' addresses are found again.
 //! While there is a record about a range of addresses, each change of a node or cluster IP computes everything, too.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,14 +23,14 @@ use landbridge_kvstore_schema::{
 };
 
 use super::Mesh;
-use crate::Reachability;
 use crate::ipcache::{is_single, node_of};
+use crate::{NodeRef, Reachability};
 
 /// What has changed since the last pass.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
-    /// Records of other nodes.
-    pub(super) nodes: bool,
+    /// Other nodes whose records have changed.
+    pub(super) nodes: BTreeSet<NodeRef>,
     /// The pods of this node, or something that their rules depend on.
     pub(super) policies: bool,
     pub(super) all_services: bool,
@@ -103,7 +104,7 @@ impl Mesh {
                 changes.moved.extend((before != after).then_some(ip.covered()));
             }
             RecordName::Node(node) if (cluster, node) != (&self.local.cluster, &self.local.node) => {
-                changes.nodes = true;
+                changes.nodes.insert(NodeRef { cluster: cluster.clone(), node: node.clone() });
             }
             RecordName::Service(service) => {
                 changes.services.insert(service.clone());
@@ -131,10 +132,7 @@ impl Mesh {
             }
             // During the first list, it would be checked for all identities in vain.
             RecordName::Identity(identity) if !self.needs_policies() => {
-                let is_own = *cluster == self.local.cluster;
-                let records =
-                    if is_own { Some(&self.own) } else { self.peers.get(cluster).map(|peer| &peer.records) };
-                let labels = records.and_then(|records| records.identities().get(identity));
+                let labels = self.records_of(cluster).and_then(|records| records.identities().get(identity));
                 labels.is_some_and(|labels| self.policies.need_labels_of(*identity, labels))
             }
             _ => false,
@@ -176,8 +174,7 @@ impl Mesh {
     /// The node of a backend with this address. `None` for other records, and if everything is computed anyway.
     pub(super) fn backend_node(&self, cluster: &ClusterName, name: &RecordName) -> Option<BackendNode> {
         let (RecordName::Ip(ip), Some(_)) = (name, &self.changes) else { return None };
-        let records =
-            if *cluster == self.local.cluster { &self.own } else { &self.peers.get(cluster)?.records };
+        let records = self.records_of(cluster)?;
         let node = node_of(self.last_topology.as_ref()?, cluster, records, ip.covered().network()).ok()??;
         let (is_this, is_reachable) = (self.local.is_this_node(node), self.reachability.is_reachable(node));
         let share = self.traffic.node_share(&node.cluster, &node.node);

@@ -46,7 +46,7 @@ impl Mesh {
     /// [`UnknownPart`]
     pub fn fault_targets(&self, part: &ClusterPart) -> Result<BTreeSet<FaultTarget>, UnknownPart> {
         let ClusterPart { cluster, part } = part;
-        let records = self.clusters().find(|(name, _)| *name == cluster).map(|(_, records)| records);
+        let records = self.records_of(cluster);
         let unknown = || UnknownPart::Cluster(cluster.clone());
         let (records, id) = records.and_then(|records| Some((records, records.id()?))).ok_or_else(unknown)?;
         match part {
@@ -57,8 +57,7 @@ impl Mesh {
                     return Ok(BTreeSet::new());
                 }
                 let topology = self.current_topology();
-                let found = topology.nodes().iter().find(|node| node.name == name);
-                let found = found.ok_or(UnknownPart::Node(name))?;
+                let found = topology.node(&name).ok_or(UnknownPart::Node(name))?;
                 Ok([FaultTarget::node(node_numbers::entry(found).underlay)].into())
             }
             Part::Service(service) => {

@@ -9,6 +9,7 @@
 //! The results are the same as those of [`Mesh::desired`]. Only the problems may be older, and the rule for a named port may
 //! stay after the last pod of its identity is gone.
 
+mod cidrs;
 mod moved_addresses;
 mod parts;
 
@@ -22,7 +23,7 @@ use super::{Changes, Mesh};
 use crate::ipcache::{self, Ipcache};
 use crate::service::ChangedFrontends;
 use crate::topology::Topology;
-use crate::{MapContents, MapWrite, Problem};
+use crate::{MapContents, MapWrite, MeshNode, NodeRef, Problem};
 
 /// Result of [`Mesh::pass`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +31,23 @@ pub struct Pass {
     /// The writes that lead to the desired contents, in the right order.
     pub writes: Vec<MapWrite>,
     pub scope: PassScope,
+    /// The other nodes that have changed. Empty if everything was computed.
+    pub nodes: Vec<NodeChange>,
+}
+
+/// Another node, before and after a pass. It is `None` while it is unknown or ignored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeChange {
+    pub name: NodeRef,
+    pub before: Option<MeshNode>,
+    pub after: Option<MeshNode>,
+}
+
+impl NodeChange {
+    /// The node before and after the change.
+    pub fn versions(&self) -> impl Iterator<Item = &MeshNode> {
+        self.before.iter().chain(&self.after)
+    }
 }
 
 /// How much a pass has computed.
@@ -37,7 +55,7 @@ pub struct Pass {
 pub enum PassScope {
     /// Single addresses and services. Nodes, endpoints, health checks and announced addresses are the same as before.
     Entries,
-    /// Nodes, policies or services, but not the addresses of all pods.
+    /// Single nodes, the policies or all services, but not the addresses of all pods.
     Parts,
     Everything,
 }
@@ -45,10 +63,8 @@ pub enum PassScope {
 /// Results of earlier passes that later ones do not compute again.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LastPass {
-    /// The entries of nodes in the ipcache.
-    node_addresses: BTreeMap<Address, IpcacheEntry>,
-    /// The `CIDRS` map without the CIDRs of policies and services.
-    cidrs: BTreeMap<CidrKey, IpcacheEntry>,
+    /// See [`Ipcache::cidrs`].
+    cidr_records: BTreeMap<CidrKey, IpcacheEntry>,
     /// See [`Ipcache::has_cidr_records`].
     has_cidr_records: bool,
     /// See [`Mesh::host_ports`].
@@ -80,7 +96,7 @@ impl Mesh {
         let nodes = self.number_nodes(&topology);
         let (endpoints, policy) = self.endpoints_and_policy(&topology);
         let ipcache = self.all_addresses(&topology, &endpoints);
-        let (cidrs, ip_blocks) = self.cidrs_and_blocks(&topology);
+        let (cidrs, ip_blocks) = self.cidrs_and_blocks(self.other_nodes(&topology));
         let (services, sources) = self.all_services(&topology);
         self.last_topology = Some(topology);
         MapContents { ipcache, cidrs, ip_blocks, nodes, endpoints, policy, sources, services }
@@ -93,7 +109,7 @@ impl Mesh {
     pub fn pass(&mut self, actual: &MapContents) -> Pass {
         self.partial_pass(actual).unwrap_or_else(|| {
             let writes = self.desired().writes_within(actual, self.complete, &self.limits);
-            Pass { writes, scope: PassScope::Everything }
+            Pass { writes, scope: PassScope::Everything, nodes: Vec::new() }
         })
     }
 
@@ -110,9 +126,11 @@ impl Mesh {
     fn partial_pass(&mut self, actual: &MapContents) -> Option<Pass> {
         let mut changes = std::mem::take(self.changes.as_mut().filter(|_| self.complete)?);
         let mut difference = Difference::default();
-        let topology = self.follow_topology(&mut changes, actual, &mut difference)?;
+        let (topology, nodes) = self.follow_topology(&mut changes, actual, &mut difference)?;
         if changes.policies {
+            let cidrs_before = self.policies.cidr_identities.ranges().collect();
             self.compute_policies(&topology, &mut changes, actual, &mut difference);
+            self.compute_cidrs(&topology, &nodes, &cidrs_before, actual, &mut difference);
         }
         self.compute_addresses(&topology, &changes, actual, &mut difference);
         changes.all_services = changes.all_services
@@ -133,13 +151,14 @@ impl Mesh {
         };
         self.has_old_problems = self.has_old_problems || self.problems_of_maps().any(may_be_solved);
         let mut services = changes.services.iter().filter_map(|name| self.services.get(name));
-        let has_parts = changes.nodes
+        let has_parts = !changes.nodes.is_empty()
             || changes.policies
             || changes.all_services
             || services.any(depends_on_local_backends);
         Some(Pass {
             writes: difference.desired.writes_within(&difference.actual, true, &self.limits),
             scope: if has_parts { PassScope::Parts } else { PassScope::Entries },
+            nodes,
         })
     }
 
@@ -152,9 +171,7 @@ impl Mesh {
         Difference { desired, actual: part }: &mut Difference,
     ) {
         (desired.endpoints, desired.policy) = self.endpoints_and_policy(topology);
-        (desired.cidrs, desired.ip_blocks) = self.cidrs_and_blocks(topology);
         (part.endpoints, part.policy) = (actual.endpoints.clone(), actual.policy.clone());
-        (part.cidrs, part.ip_blocks) = (actual.cidrs.clone(), actual.ip_blocks.clone());
         let endpoints = desired.endpoints.iter();
         let changed = endpoints
             .filter(|(address, pod)| actual.ipcache.get(address) != Some(&ipcache::local_entry(pod)));
@@ -175,7 +192,8 @@ impl Mesh {
             let address = Address::from(*ip);
             let (of_records, has_claims) = self.entry_of_records(topology, *ip);
             self.has_old_problems |= has_claims || (of_records.is_some() && endpoints.contains_key(&address));
-            let of_node = self.last_pass.node_addresses.get(&address).copied();
+            let of_node =
+                Ipcache::new(&self.local, topology, &self.numbers).entry_of_node(*ip, &self.node_addresses);
             let entry = endpoints.get(&address).map(ipcache::local_entry).or(of_node).or(of_records);
             difference.desired.ipcache.extend(entry.map(|entry| (address, entry)));
             difference.actual.ipcache.extend(actual.ipcache.get(&address).map(|entry| (address, *entry)));

@@ -83,6 +83,10 @@ impl CidrIdentities {
         self.identities.get(&range).copied()
     }
 
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = IpPrefix> {
+        self.identities.keys().copied()
+    }
+
     pub(super) fn all(&self) -> impl Iterator<Item = u32> {
         self.identities.values().copied()
     }
@@ -101,7 +105,7 @@ impl CidrIdentities {
         around.max_by_key(|range| range.len()).copied()
     }
 
-    /// The contents of the `IP_BLOCKS` map: all CIDRs, for rules that apply to pods and nodes, too. `nodes` are all other nodes.
+    /// The contents of the `IP_BLOCKS` map: all CIDRs, for rules that apply to pods and nodes, too. It has entries for `nodes`.
     pub(crate) fn blocks<'a>(
         &self,
         nodes: impl Iterator<Item = (NodeNumber, &'a MeshNode)>,

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use landbridge_kvstore_schema::{
-    Drains, ExternalAccess, HostPort, LabelExpression, LabelOperator, LandbridgeRecord, LocalPod, LocalPort,
-    LocalService, Policy, PolicyPeer, PolicyRule, Protocol, Ramp, Selector, ServiceName,
+    AddressType, Drains, ExternalAccess, HostPort, LabelExpression, LabelOperator, LandbridgeRecord,
+    LocalPod, LocalPort, LocalService, Node, NodeAddress, Policy, PolicyPeer, PolicyRule, Protocol, Ramp,
+    Selector, ServiceName,
 };
 use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::fixture::*;
 use super::record_order::KEYS;
-use crate::{MapContents, MapLimits, Mesh, PassScope};
+use crate::{MapContents, MapLimits, Mesh, NodeChange, Pass, PassScope};
 
 const HTTP: Port = ("http", Protocol::Tcp, 80);
 /// A label that identities leave out.
@@ -85,6 +86,13 @@ fn allow_cidr(range: &str) -> Record {
     policy("shop/cidr", &Policy { egress: Some(vec![rule]), ..Policy::default() })
 }
 
+/// Its second pod CIDR includes the first one, and that of node c5.
+fn nested_node() -> Record {
+    let internal = NodeAddress { address_type: AddressType::InternalIp, ip: ip("172.30.3.4") };
+    let ipv4_pod_cidrs = ["10.3.4.0/24", "10.3.4.0/23"].map(|cidr| cidr.parse().unwrap()).into();
+    node_record("c", &Node { addresses: vec![internal], ipv4_pod_cidrs, ..bare_node("c4") })
+}
+
 /// Records that depend on each other. Each list has the possible values of one key.
 static RELATED: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
     let services = |name| {
@@ -121,7 +129,15 @@ static RELATED: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
         ["172.30.2.4", "172.30.2.1"].map(|host| ip_record("b", "10.80.0.2", host, identity("b", 1))).into(),
         ["172.30.1.3", "172.30.1.1"].map(|host| ip_record("a", "10.80.0.1", host, identity("a", 1))).into(),
         vec![pod("shop/web", identity("a", 2)), pod_with_host_port("shop/web")],
-        vec![allow_cidr("172.30.2.0/24"), allow_cidr("10.2.4.0/25")],
+        // Around nodes, around their pods, within those, and a router address.
+        ["172.30.2.0/24", "10.2.0.0/16", "10.2.4.0/25", "10.2.4.1/32", "10.2.1.1/32"].map(allow_cidr).into(),
+        vec![
+            node("c", "c4", "172.30.3.4", "10.2.5.0/24"),
+            node("c", "c4", "172.30.2.4", "10.3.4.0/24"),
+            nested_node(),
+        ],
+        vec![node("c", "c5", "172.30.3.5", "10.3.5.0/24"), node_record("c", &bare_node("c5"))],
+        vec![identity_record("c", 1, &[("app", "db")]), identity_record("c", 1, &[])],
         // Rules that depend on identities, pods and backends.
         vec![allow_pods(&["app"]), allow_pods(&["app", INDEX]), allow_service("one")],
         vec![indexed_pod(1), indexed_pod(2), pod("shop/db", identity("a", 1))],
@@ -178,11 +194,16 @@ fn apply(mesh: &mut Mesh, change: &Change) {
 
 /// Makes a pass, and checks its results.
 fn pass(mesh: &mut Mesh, actual: &mut MapContents) -> PassScope {
+    pass_within(mesh, actual, &MapLimits::NONE).scope
+}
+
+/// Likewise, for a mesh with these limits.
+fn pass_within(mesh: &mut Mesh, actual: &mut MapContents, limits: &MapLimits) -> Pass {
     let mut new = mesh.clone();
     let expected = new.desired();
     assert_eq!(mesh.remote_nodes(), new.remote_nodes());
     let pass = mesh.pass(actual);
-    assert_eq!(pass.writes, expected.writes(actual, true));
+    assert_eq!(pass.writes, expected.writes_within(actual, true, limits));
     pass.writes.iter().for_each(|write| actual.apply(write));
     assert_eq!(mesh.remote_nodes(), new.remote_nodes());
     assert_eq!(mesh.failovers(), new.failovers());
@@ -191,7 +212,7 @@ fn pass(mesh: &mut Mesh, actual: &mut MapContents) -> PassScope {
     if !mesh.has_old_problems() {
         assert_eq!(mesh.problems(), new.problems());
     }
-    pass.scope
+    pass
 }
 
 /// Returns a mesh with `records` and a pod on this node, and its maps.
@@ -278,8 +299,25 @@ fn a_rule_for_a_service_ignores_backends_that_belong_to_others() {
     assert_eq!(actual.ip_blocks.keys().map(|cidr| cidr.address).collect::<Vec<_>>(), [address("10.2.1.9")]);
 }
 
+#[test]
+fn a_peer_cannot_remove_the_identity_of_another_cluster_from_rules() {
+    let of_c = identity_record("c", 1, &[("app", "db")]);
+    let (mut mesh, mut actual) = with_cart([allow_pods(&["app"]), of_c.clone()]);
+    let before = actual.clone();
+    put(&mut mesh, &(of_c.0.replace("/c/", "/b/"), of_c.1)).unwrap_err();
+    pass(&mut mesh, &mut actual);
+    assert_eq!(actual, before);
+}
+
+#[test]
+fn no_node_gets_a_part_of_the_second_pod_cidr_of_another() {
+    let mesh = mesh_with_nodes([nested_node(), node("c", "c5", "172.30.3.5", "10.3.5.0/24")]);
+    assert!(mesh.remote_nodes().iter().all(|node| node.name != node_ref("c", "c5")));
+}
+
 fn any_limits() -> impl Strategy<Value = MapLimits> {
-    let small = (8..32_usize, 8..24_usize).prop_map(|(services, backends)| MapLimits {
+    let small = (8..32_usize, 8..24_usize, 6..24_usize).prop_map(|(services, backends, cidrs)| MapLimits {
+        cidrs,
         services,
         backends,
         ..MapLimits::NONE
@@ -299,7 +337,7 @@ proptest! {
         let (mesh, mut actual) = with_cart(KEYS.iter().filter(|_| with_conflicts).map(|values| values[0].clone()));
         let mut mesh = mesh.with_limits(limits);
         mesh.recompute();
-        let mut besides_maps = None;
+        let (mut health_checks, mut nodes) = (None, BTreeMap::new());
         for (batch, step) in batches.iter().zip(1..) {
             for change in batch {
                 apply(&mut mesh, change);
@@ -309,10 +347,17 @@ proptest! {
             if step % 4 == 0 && mesh.has_old_problems() {
                 mesh.recompute();
             }
-            let scope = pass(&mut mesh, &mut actual);
-            let now = Some((mesh.health_checks(), mesh.remote_nodes()));
-            prop_assert!(scope != PassScope::Entries || now == besides_maps);
-            besides_maps = now;
+            let pass = pass_within(&mut mesh, &mut actual, &limits);
+            let before = health_checks.replace(mesh.health_checks());
+            prop_assert!(pass.scope != PassScope::Entries || (before == health_checks && pass.nodes.is_empty()));
+            // Routes and probes follow the changes of nodes.
+            for NodeChange { name, before, after } in pass.nodes {
+                prop_assert_eq!(nodes.remove(&name), before);
+                nodes.extend(after.map(|node| (name, node)));
+            }
+            let present = mesh.remote_nodes().into_iter().map(|node| (node.name.clone(), node)).collect();
+            prop_assert!(pass.scope == PassScope::Everything || nodes == present);
+            nodes = present;
         }
     }
 }

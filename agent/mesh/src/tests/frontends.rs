@@ -227,7 +227,10 @@ fn an_external_ip_cannot_take_an_address_of_the_pool() {
         assert_eq!(mesh.problems(), [taken]);
         // A new backend of the other service costs only one pass over its own frontends.
         put(&mut mesh, &thief("10.1.1.7")).unwrap();
-        assert_eq!(mesh.pass(&desired), Pass { writes: Vec::new(), scope: PassScope::Entries });
+        assert_eq!(
+            mesh.pass(&desired),
+            Pass { writes: Vec::new(), scope: PassScope::Entries, nodes: Vec::new() }
+        );
         assert!(!mesh.has_old_problems());
     }
 }

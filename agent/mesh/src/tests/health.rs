@@ -59,8 +59,9 @@ impl Network {
 
     fn set_targets(&mut self, targets: &[(&str, &str)]) {
         self.has_b1 = targets.iter().any(|(node, _)| *node == "b1");
-        let targets = targets.iter().map(|(node, address)| (node_ref("b", node), ip(address)));
-        self.prober.set_targets(self.now, targets.collect());
+        let gone = self.prober.paths().into_keys().map(|node| (node, None));
+        let targets = targets.iter().map(|(node, address)| (node_ref("b", node), Some(ip(address))));
+        self.prober.change_targets(self.now, gone.chain(targets).collect());
     }
 
     fn elapsed(&self) -> Duration {
@@ -284,7 +285,7 @@ fn duplicate_and_unexpected_replies_are_ignored() {
     let start = Instant::now();
     let mut prober = Prober::new(HealthOptions::default(), node_ref("a", "a1"));
     let b1 = node_ref("b", "b1");
-    prober.set_targets(start, BTreeMap::from([(b1.clone(), ip("10.2.1.2"))]));
+    prober.change_targets(start, BTreeMap::from([(b1.clone(), Some(ip("10.2.1.2")))]));
     let probes = prober.due(start);
     assert_eq!(probes.len(), 1);
     prober.on_reply(start + millis(10), &b1, probes[0].sequence);

@@ -3,20 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use landbridge_bpf_maps::NodeNumber;
 use landbridge_kvstore_schema::{ClusterName, IpPrefix};
 
-use super::{Changes, Difference};
+use super::{Changes, Difference, NodeChange};
 use crate::address_ranges::{Range, Ranges};
-use crate::node_numbers::NodeNumbers;
-use crate::topology::{MeshNode, NodeRef, Topology};
-use crate::{MapContents, Mesh};
+use crate::records::Records;
+use crate::topology::Topology;
+use crate::{MapContents, Mesh, node_numbers};
 
 /// A pass always follows this many addresses one by one: those of a full node.
 const MIN_ADDRESS_LIMIT: usize = 512;
 
 impl Mesh {
-    /// Returns the present topology, and adds all that depends on its changes to `changes` and `difference`.
+    /// Returns the present topology and the changed nodes, and adds all that depends on them to `changes` and `difference`.
     ///
     /// Returns `None` if everything has to be computed.
     pub(super) fn follow_topology(
@@ -24,32 +23,23 @@ impl Mesh {
         changes: &mut Changes,
         actual: &MapContents,
         difference: &mut Difference,
-    ) -> Option<Topology> {
-        let mut topology = self.last_topology.take()?;
-        let cluster_ips = self.changed_cluster_ips(changes);
-        if changes.nodes || !cluster_ips.is_empty() {
+    ) -> Option<(Topology, Vec<NodeChange>)> {
+        let (mut topology, mut nodes) = (self.last_topology.take()?, Vec::new());
+        let mut cidrs = self.changed_cluster_ips(changes);
+        if !changes.nodes.is_empty() || !cidrs.is_empty() {
             if self.last_pass.has_cidr_records {
                 return None;
             }
-            let mut cidrs = cluster_ips;
-            if changes.nodes || topology.depends_on_services_in(&ranges_of(&cidrs)) {
-                let before = std::mem::replace(&mut topology, self.topology());
-                if before.nodes() != topology.nodes() {
-                    cidrs.extend(self.follow_nodes([&before, &topology], changes, actual, difference));
-                }
-            } else {
-                topology.set_services(self.service_addresses());
+            nodes = self.update_topology(&mut topology, changes, &cidrs);
+            if !nodes.is_empty() {
+                self.compute_nodes(&nodes, actual, difference)?;
+                cidrs.extend(self.follow_nodes(&nodes, changes));
             }
-            // Each CIDR is looked up in all clusters. For many, one pass over all records is faster.
+            // For many addresses, one pass over all records is faster.
             let limit = (actual.ipcache.len() / (1 + self.peers.len())).max(MIN_ADDRESS_LIMIT);
-            if cidrs.len() > limit {
-                return None;
-            }
-            let with_records = self
-                .clusters()
-                .flat_map(|(_, records)| cidrs.iter().flat_map(|cidr| records.addresses_within(*cidr)));
-            let with_records: Vec<IpAddr> = with_records.collect();
-            if with_records.len() > limit {
+            let with_records: Vec<IpAddr> =
+                cidrs.iter().flat_map(|cidr| self.addresses_within(*cidr)).collect();
+            if cidrs.len().max(with_records.len()) > limit {
                 return None;
             }
             // Rules may name these pods by address.
@@ -60,7 +50,40 @@ impl Mesh {
         if !changes.moved.is_empty() {
             self.add_services_with_moved_backends(changes);
         }
-        Some(topology)
+        Some((topology, nodes))
+    }
+
+    /// Brings the topology of the last pass up to date, and returns the nodes that have changed.
+    fn update_topology(
+        &self,
+        topology: &mut Topology,
+        changes: &Changes,
+        cluster_ips: &BTreeSet<IpPrefix>,
+    ) -> Vec<NodeChange> {
+        let mut before: BTreeMap<_, _> =
+            changes.nodes.iter().map(|name| (name.clone(), topology.node(name).cloned())).collect();
+        let records = changes.nodes.iter().map(|name| {
+            let records = self.records_of(&name.cluster);
+            (name, records.and_then(|records| records.id().zip(records.nodes().get(&name.node))))
+        });
+        let updated = topology.replace_services(cluster_ips, self.service_addresses());
+        if updated.and_then(|()| topology.replace_nodes(&records.collect::<Vec<_>>())).is_none() {
+            let old = std::mem::replace(topology, self.topology());
+            for node in old.nodes().chain(topology.nodes()) {
+                before.entry(node.name.clone()).or_insert_with(|| old.node(&node.name).cloned());
+            }
+        }
+        let changed = before.into_iter().filter(|(name, before)| before.as_ref() != topology.node(name));
+        changed
+            .map(|(name, before)| NodeChange { after: topology.node(&name).cloned(), name, before })
+            .collect()
+    }
+
+    /// The addresses in `cidr` that have a record in any cluster.
+    fn addresses_within(&self, cidr: IpPrefix) -> impl Iterator<Item = IpAddr> {
+        let peers = self.block_users.within(Range::prefix(cidr)).into_iter();
+        let clusters = peers.filter_map(|cluster| self.records_of(cluster)).chain([&self.own]);
+        clusters.flat_map(move |records| records.addresses_within(cidr))
     }
 
     /// The cluster IPs that services have got or lost.
@@ -72,35 +95,46 @@ impl Mesh {
         addresses.map(|address| IpPrefix::host(*address)).collect()
     }
 
-    /// Computes the nodes. Returns the addresses and pod CIDRs of those that have changed.
-    fn follow_nodes(
+    /// Computes numbers and marks of the changed nodes. Returns `None` if numbers are scarce.
+    fn compute_nodes(
         &mut self,
-        [before, after]: [&Topology; 2],
-        changes: &mut Changes,
+        nodes: &[NodeChange],
         actual: &MapContents,
-        difference: &mut Difference,
-    ) -> BTreeSet<IpPrefix> {
-        let old = with_numbers(before, &self.numbers);
-        (difference.desired.nodes, difference.actual.nodes) =
-            (self.number_nodes(after), actual.nodes.clone());
-        difference.desired.services = self.node_marks(after, &actual.services);
-        difference.actual.services = self.node_marks(before, &actual.services);
-        let new = with_numbers(after, &self.numbers);
-        let changed = [(&old, &new), (&new, &old)].into_iter().flat_map(|(one, other)| {
-            one.iter().filter(|(name, node)| other.get(*name) != Some(node)).map(|(_, (node, _))| *node)
-        });
+        Difference { desired, actual: part }: &mut Difference,
+    ) -> Option<()> {
+        if !self.last_pass.node_problems.is_empty() {
+            return None;
+        }
+        let before = || nodes.iter().filter_map(|change| change.before.as_ref());
+        let after = || nodes.iter().filter_map(|change| change.after.as_ref());
+        part.nodes
+            .extend(self.with_numbers(before()).map(|(number, node)| (number, node_numbers::entry(node))));
+        for node in after() {
+            desired.nodes.insert(self.numbers.add(node)?, node_numbers::entry(node));
+        }
+        for gone in nodes.iter().filter(|change| change.after.is_none()) {
+            self.numbers.release(&gone.name);
+        }
+        if nodes.iter().any(|change| change.name.cluster == self.local.cluster) {
+            desired.services = self.node_marks(after(), &actual.services);
+            part.services = self.node_marks(before(), &actual.services);
+        }
+        Some(())
+    }
+
+    /// Returns the addresses and pod CIDRs of the changed nodes and of their pods.
+    fn follow_nodes(&self, nodes: &[NodeChange], changes: &mut Changes) -> BTreeSet<IpPrefix> {
         let mut hosts: BTreeMap<&ClusterName, BTreeSet<IpAddr>> = BTreeMap::new();
         let mut cidrs: BTreeSet<IpPrefix> = BTreeSet::new();
-        for node in changed {
+        for node in nodes.iter().flat_map(NodeChange::versions) {
             hosts.entry(&node.name.cluster).or_default().extend(node.underlay_addresses());
             changes.addresses.extend(node.underlay_addresses().chain(node.overlay_addresses()));
             cidrs.extend(&node.pod_cidrs);
             cidrs.extend(node.underlay_addresses().map(IpPrefix::host));
         }
         // Pods may have addresses outside of the pod CIDRs of their node.
-        for (cluster, records) in self.clusters() {
-            let Some(hosts) = hosts.get(cluster) else { continue };
-            let pods = records.ips().iter();
+        for (cluster, hosts) in hosts {
+            let pods = self.records_of(cluster).into_iter().flat_map(Records::ips);
             let pods = pods.filter(|(_, owner)| owner.host.is_some_and(|host| hosts.contains(&host)));
             cidrs.extend(pods.map(|(ip, _)| ip.covered()));
         }
@@ -122,13 +156,6 @@ impl Mesh {
             changes.services.insert(name.clone());
         }
     }
-}
-
-fn with_numbers<'a>(
-    topology: &'a Topology,
-    numbers: &NodeNumbers,
-) -> BTreeMap<&'a NodeRef, (&'a MeshNode, Option<NodeNumber>)> {
-    topology.nodes().iter().map(|node| (&node.name, (node, numbers.get(&node.name)))).collect()
 }
 
 fn ranges_of(cidrs: &BTreeSet<IpPrefix>) -> Ranges<()> {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_bpf_maps::{
-    Address, CidrKey, Endpoint, IpcacheEntry, NODES_LEN, NodeEntry, NodeNumber, PolicyEntry, PolicyKey,
-    ServiceKey, SourceKey,
+    Address, Endpoint, IpcacheEntry, NODES_LEN, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, ServiceKey,
+    SourceKey,
 };
 use landbridge_kvstore_schema::{HostPort, LocalService, NamespacedName, NumericIdentity};
 
@@ -15,22 +15,24 @@ use crate::topology::{MeshNode, Topology};
 use crate::{Mesh, Problem, ServiceSpec, host_ports, node_numbers, node_ports, policy};
 
 impl Mesh {
-    fn numbered_nodes<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = (NodeNumber, &'a MeshNode)> {
-        self.other_nodes(topology).filter_map(|node| Some((self.numbers.get(&node.name)?, node)))
+    /// Leaves out this node, and others without a number.
+    pub(super) fn with_numbers<'a>(
+        &self,
+        nodes: impl Iterator<Item = &'a MeshNode>,
+    ) -> impl Iterator<Item = (NodeNumber, &'a MeshNode)> {
+        nodes.filter_map(|node| Some((self.numbers.get(&node.name)?, node)))
     }
 
-    /// Assigns numbers to new nodes, and computes the `NODES` map and the entries of nodes in the ipcache.
+    /// Assigns numbers to new nodes, and computes the `NODES` map.
     pub(super) fn number_nodes(&mut self, topology: &Topology) -> BTreeMap<NodeNumber, NodeEntry> {
         let others: Vec<_> = self.other_nodes(topology).collect();
         let without_number = self.numbers.assign(&others, !self.complete).into_iter();
         let problem =
             |node: &MeshNode| Problem::NoNodeNumber { node: node.name.clone(), limit: NODES_LEN - 1 };
         self.last_pass.node_problems = without_number.map(problem).collect();
-        let mut ipcache = Ipcache::new(&self.local, topology, &self.numbers);
-        ipcache.add_nodes();
-        ipcache.add_this_node(&self.node_addresses);
-        (self.last_pass.node_addresses, self.last_pass.cidrs) = (ipcache.addresses, ipcache.cidrs);
-        self.numbered_nodes(topology).map(|(number, node)| (number, node_numbers::entry(node))).collect()
+        self.with_numbers(topology.nodes())
+            .map(|(number, node)| (number, node_numbers::entry(node)))
+            .collect()
     }
 
     /// Computes the `IPCACHE` map, after [`Mesh::number_nodes`].
@@ -40,8 +42,7 @@ impl Mesh {
         endpoints: &BTreeMap<Address, Endpoint>,
     ) -> BTreeMap<Address, IpcacheEntry> {
         let mut ipcache = Ipcache::new(&self.local, topology, &self.numbers);
-        ipcache.addresses.clone_from(&self.last_pass.node_addresses);
-        ipcache.cidrs = std::mem::take(&mut self.last_pass.cidrs);
+        ipcache.add_nodes(&self.node_addresses);
         ipcache
             .addresses
             .extend(endpoints.iter().map(|(address, pod)| (*address, ipcache::local_entry(pod))));
@@ -50,19 +51,9 @@ impl Mesh {
         }
         let Ipcache { addresses, cidrs, has_cidr_records, problems, .. } = ipcache;
         let last = &mut self.last_pass;
-        (last.cidrs, last.has_cidr_records, last.address_problems) = (cidrs, has_cidr_records, problems);
+        (last.cidr_records, last.has_cidr_records, last.address_problems) =
+            (cidrs, has_cidr_records, problems);
         addresses
-    }
-
-    /// Computes the `CIDRS` and `IP_BLOCKS` maps, after [`Mesh::endpoints_and_policy`].
-    pub(super) fn cidrs_and_blocks(
-        &self,
-        topology: &Topology,
-    ) -> (BTreeMap<CidrKey, IpcacheEntry>, BTreeMap<CidrKey, IpcacheEntry>) {
-        let mut cidrs = self.last_pass.cidrs.clone();
-        self.policies.cidr_identities.add_to(&mut cidrs);
-        ipcache::add_service_cidrs(&mut cidrs, &self.service_cidrs);
-        (cidrs, self.policies.cidr_identities.blocks(self.numbered_nodes(topology)))
     }
 
     /// Computes the `SERVICES` and `SOURCES` maps, with host ports.
@@ -75,8 +66,8 @@ impl Mesh {
         let parts = self.service_parts(topology, &remote);
         let (mut services, sources, mut problems, in_maps) =
             parts.frontends(&self.services, self.limits, &mut slow_start);
-        services.extend(self.node_marks(topology, &services));
-        let own = topology.nodes().iter().filter(|node| self.local.is_this_node(&node.name));
+        services.extend(self.node_marks(topology.local_nodes(), &services));
+        let own = topology.local_nodes().filter(|node| self.local.is_this_node(&node.name));
         let own = own.flat_map(MeshNode::underlay_addresses).chain(self.node_addresses.iter().copied());
         // Other programs may have cluster IPs on an interface of the node, such as the IPVS mode of kube-proxy.
         let own = own.filter(|ip| !self.service_cidrs.iter().any(|cidr| cidr.contains(*ip)));
@@ -93,12 +84,13 @@ impl Mesh {
     }
 
     /// See [`node_ports::node_marks`].
-    pub(super) fn node_marks(
+    pub(super) fn node_marks<'a>(
         &self,
-        topology: &Topology,
+        nodes: impl Iterator<Item = &'a MeshNode>,
         services: &BTreeMap<ServiceKey, ServiceSpec>,
     ) -> BTreeMap<ServiceKey, ServiceSpec> {
-        node_ports::node_marks(&self.local.cluster, self.other_nodes(topology), self.localhosts, services)
+        let others = nodes.filter(|node| !self.local.is_this_node(&node.name));
+        node_ports::node_marks(&self.local.cluster, others, self.localhosts, services)
     }
 
     /// The host ports of this node, each with address and name of its pod.

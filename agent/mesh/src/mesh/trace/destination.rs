@@ -43,12 +43,8 @@ impl Mesh {
                 }
             },
             Destination::Node(node) => {
-                let topology = self.last_topology.as_ref();
-                let found = topology.and_then(|topology| {
-                    topology.nodes().iter().find(|found| found.name == *node).map(|found| found.underlay)
-                });
-                match found {
-                    Some(address) => self.at_address(maps, question, address, None),
+                match self.last_topology.as_ref().and_then(|topology| topology.node(node)) {
+                    Some(found) => self.at_address(maps, question, found.underlay, None),
                     None if node.cluster != *own && !self.peers.contains_key(&node.cluster) => {
                         self.not_connected(&node.cluster)
                     }

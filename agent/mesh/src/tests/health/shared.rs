@@ -46,8 +46,8 @@ impl Mesh {
         let prober = |node: &NodeRef| {
             let mut prober = Prober::new(HealthOptions::default(), node.clone());
             let others = nodes.iter().filter(|other| *other != node);
-            let targets = others.map(|other| (other.clone(), ip("10.2.1.2")));
-            prober.set_targets(now + millis(random.below(300)), targets.collect());
+            let targets = others.map(|other| (other.clone(), Some(ip("10.2.1.2"))));
+            prober.change_targets(now + millis(random.below(300)), targets.collect());
             prober
         };
         let probers = nodes.iter().map(prober).collect();

@@ -1,0 +1,65 @@
+//! Computes the `CIDRS` and `IP_BLOCKS` maps. Most of their entries are those of nodes, of which a pass needs few.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landbridge_bpf_maps::{CidrKey, IpcacheEntry};
+use landbridge_kvstore_schema::IpPrefix;
+
+use super::{Difference, NodeChange};
+use crate::address_ranges::{Range, cidr_key};
+use crate::topology::{MeshNode, Topology};
+use crate::{MapContents, Mesh, ipcache};
+
+type Cidrs = BTreeMap<CidrKey, IpcacheEntry>;
+
+impl Mesh {
+    /// Computes both maps with the entries of these nodes, after [`Mesh::endpoints_and_policy`].
+    pub(super) fn cidrs_and_blocks<'a>(&self, nodes: impl Iterator<Item = &'a MeshNode>) -> (Cidrs, Cidrs) {
+        let nodes: Vec<_> = self.with_numbers(nodes).collect();
+        let mut cidrs = self.last_pass.cidr_records.clone();
+        cidrs.extend(nodes.iter().flat_map(|(number, node)| ipcache::pod_cidrs(*number, node)));
+        self.policies.cidr_identities.add_to(&mut cidrs);
+        ipcache::add_service_cidrs(&mut cidrs, &self.service_cidrs);
+        (cidrs, self.policies.cidr_identities.blocks(nodes.into_iter()))
+    }
+
+    /// Adds a part of both maps to the difference: the entries of changed nodes, all that are not those of a node, and the nodes
+    /// that these depend on. `before` are the CIDRs of policies at the last pass.
+    pub(super) fn compute_cidrs(
+        &self,
+        topology: &Topology,
+        changed: &[NodeChange],
+        before: &BTreeSet<IpPrefix>,
+        actual: &MapContents,
+        Difference { desired, actual: part }: &mut Difference,
+    ) {
+        let after: BTreeSet<IpPrefix> = self.policies.cidr_identities.ranges().collect();
+        let ranges = before.union(&after).chain(&self.service_cidrs);
+        let mut keys: BTreeSet<CidrKey> = ranges.copied().map(cidr_key).collect();
+        keys.extend(self.last_pass.cidr_records.keys());
+        keys.extend(changed.iter().flat_map(NodeChange::versions).flat_map(keys_of));
+
+        let around_keys = keys.iter().filter_map(|key| topology.node_with(key.address.into()));
+        // Their router addresses may have another identity.
+        let in_changed_ranges =
+            before.symmetric_difference(&after).flat_map(|range| topology.nodes_in(Range::prefix(*range)));
+        let nodes: BTreeMap<_, _> =
+            around_keys.chain(in_changed_ranges).map(|node| (&node.name, node)).collect();
+        keys.extend(nodes.values().copied().flat_map(keys_of));
+        (desired.cidrs, desired.ip_blocks) = self.cidrs_and_blocks(nodes.into_values());
+
+        let part_of = |map: &Cidrs| keys.iter().filter_map(|key| Some((*key, *map.get(key)?))).collect();
+        if actual.cidrs.len().max(actual.ip_blocks.len()) + keys.len() <= self.limits.cidrs {
+            (part.cidrs, part.ip_blocks) = (part_of(&actual.cidrs), part_of(&actual.ip_blocks));
+        } else {
+            // The order of writes depends on how full the maps are.
+            (desired.cidrs, desired.ip_blocks) = self.cidrs_and_blocks(topology.nodes());
+            (part.cidrs, part.ip_blocks) = (actual.cidrs.clone(), actual.ip_blocks.clone());
+        }
+    }
+}
+
+/// The keys that a node may have in the maps.
+fn keys_of(node: &MeshNode) -> impl Iterator<Item = CidrKey> {
+    node.pod_cidrs.iter().copied().chain(node.routers.iter().copied().map(IpPrefix::host)).map(cidr_key)
+}
