@@ -31,6 +31,7 @@ mod port_range;
 mod resolution;
 mod rule_sets;
 mod selector;
+mod selector_cache;
 mod subject;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,13 +40,13 @@ use std::sync::Arc;
 
 use landbridge_bpf_maps::{KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict};
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, IpPrefix, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy,
-    PolicyPeer, PolicyRule, RecordError, Selector,
+    ClusterName, IpPrefix, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
+    PolicyRule, RecordError, Selector,
 };
 
 use crate::records::{IpOwner, Records, own_record};
 use crate::topology::Topology;
-use crate::{FullMap, MapContents, MapLimits, Problem};
+use crate::{FullMap, LocalNode, MapContents, MapLimits, Problem};
 
 pub use explanation::{PolicyExplanation, PolicyLookup, PolicyMatch};
 pub use name::PolicyName;
@@ -59,6 +60,7 @@ use explanation::ActivePolicies;
 use named_ports::Receivers;
 pub(crate) use rule_sets::hash;
 use rule_sets::{RuleSet, RuleSets};
+use selector_cache::SelectorCache;
 
 /// All policies of this cluster, and their rule sets.
 #[derive(Clone, Debug, Default)]
@@ -75,6 +77,10 @@ pub(crate) struct Policies {
     /// Cache: rules with the present identities of their selectors. Filled when a pod needs them. `None` if the
     /// map has fewer entries than the policy has rules.
     resolved: BTreeMap<NamespacedName, BTreeMap<BTreeSet<NamedPort>, Option<Arc<ResolvedPolicy>>>>,
+    /// The selectors of the rules in `resolved`.
+    selectors: SelectorCache,
+    /// The selectors in `by_address`, with their conditions on identities alone.
+    selectors_by_address: SelectorCache,
     /// Cache: the policies of each subject. A node has few subjects, but a cluster may have many policies.
     selected: BTreeMap<Subject, SelectedPolicies>,
     /// Policies that have changed since `selected` was updated.
@@ -108,11 +114,7 @@ struct ResolvedPolicy {
 
 /// Clusters and identities that selectors can match.
 pub(crate) struct PolicyContext<'a> {
-    /// ID of this cluster.
-    pub(crate) local: ClusterId,
-    pub(crate) clusters: BTreeMap<&'a ClusterName, ClusterId>,
-    /// Labels of all identities.
-    pub(crate) identities: Vec<(NumericIdentity, &'a Labels)>,
+    pub(crate) local: &'a LocalNode,
     /// Pods and other records of this cluster.
     pub(crate) pods: &'a BTreeMap<NamespacedName, LocalPod>,
     pub(crate) records: &'a Records,
@@ -126,6 +128,14 @@ pub(crate) struct PolicyContext<'a> {
     /// Whether all records are known. If not, unused CIDR identities stay.
     pub(crate) is_complete: bool,
     pub(crate) limits: MapLimits,
+}
+
+impl<'a> PolicyContext<'a> {
+    /// The records of all clusters.
+    fn all_records(&self) -> impl Iterator<Item = (&'a ClusterName, &'a Records)> {
+        let peers = self.peers.iter().map(|(cluster, records)| (*cluster, *records));
+        std::iter::once((&self.local.cluster, self.records)).chain(peers)
+    }
 }
 
 /// The rule sets of a pod.
@@ -151,8 +161,13 @@ impl Policies {
     }
 
     /// Whether a pod that comes, goes or changes may have an effect on egress rules with port names.
-    pub(crate) fn depend_on(&self, identity: NumericIdentity, ports: &[NamedPort]) -> bool {
-        !self.receivers.knows(identity, ports)
+    pub(crate) fn depend_on(
+        &self,
+        cluster: &ClusterName,
+        identity: NumericIdentity,
+        ports: &[NamedPort],
+    ) -> bool {
+        !self.receivers.knows(cluster, identity, ports)
     }
 
     /// Whether rules are about the backends of a service.
@@ -170,25 +185,37 @@ impl Policies {
         self.by_address.values().any(|policy| peer_addresses::depend_on(policy, labels, owner))
     }
 
-    /// Whether the labels of an identity matter for the rules of this node, as of the last [`Policies::rule_sets_of`].
+    /// Whether these labels of an identity matter for pods of this node, or for peers that rules name by address.
     pub(crate) fn need_labels_of(&self, identity: NumericIdentity, labels: &Labels) -> bool {
-        let names: BTreeSet<_> = self.selected.values().flat_map(|selected| &selected.names).collect();
-        let rules =
-            names.into_iter().filter_map(|name| self.records.get(name)).flat_map(peer_addresses::rules);
-        // A rule for whole clusters names no identities.
-        let selects = |peer: &PolicyPeer| match peer {
-            PolicyPeer::Pods(pods) => selector::clusters(pods).is_none() && pods.selects(labels),
-            PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => false,
-        };
         self.subjects.values().any(|subject| subject.identity == identity)
-            || self.receivers.contains(identity)
             || self.by_address.values().any(|policy| peer_addresses::may_include(policy, labels))
-            || rules.filter_map(PolicyRule::own_peers).flatten().any(selects)
     }
 
-    /// Whether egress rules depend on the addresses of pods.
-    pub(crate) fn depend_on_addresses(&self) -> bool {
-        self.receivers.has_addresses()
+    /// Whether egress rules depend on the addresses of the pods in a cluster.
+    pub(crate) fn depend_on_addresses(&self, cluster: &ClusterName) -> bool {
+        self.receivers.has_addresses(cluster)
+    }
+
+    /// Follows a change of an identity of `cluster`, which has no labels if it is gone. Returns whether rules may have other
+    /// peers now.
+    pub(crate) fn set_labels(
+        &mut self,
+        cluster: &ClusterName,
+        identity: NumericIdentity,
+        labels: Option<&Labels>,
+    ) -> bool {
+        self.selectors_by_address.update(identity, labels);
+        let has_changed =
+            self.selectors.update(identity, labels) || self.receivers.contains(cluster, identity);
+        if has_changed {
+            self.resolved.clear();
+        }
+        has_changed
+    }
+
+    /// Notes that rules [depend on](Self::depend_on) a changed record of a cluster.
+    pub(crate) fn note_cluster(&mut self, cluster: &ClusterName) {
+        self.receivers.note_cluster(cluster);
     }
 
     /// Sets a policy, or deletes it if there is no value.
@@ -203,7 +230,9 @@ impl Policies {
     ) -> Result<(), RecordError> {
         self.resolved.remove(&name);
         self.unreadable.remove(&name);
-        self.by_address.remove(&name);
+        if self.by_address.remove(&name).is_some() {
+            self.selectors_by_address = SelectorCache::default();
+        }
         self.changed.insert(name.clone());
         own_record(&mut self.records, name.clone(), key, value).inspect_err(|_| {
             let subject = subject::of_unreadable(&name, key, value.unwrap_or_default());
@@ -217,9 +246,10 @@ impl Policies {
         Ok(())
     }
 
-    /// Clears the cache of resolved policies. Call it when identities change.
-    pub(crate) fn forget_resolved(&mut self) {
+    /// Forgets all that depends on the records of clusters.
+    pub(crate) fn clear_caches(&mut self) {
         self.resolved.clear();
+        (self.selectors, self.selectors_by_address, self.receivers) = Default::default();
     }
 
     /// Returns the rule sets of the pods of this node, and the contents of the `POLICY` map.
@@ -232,7 +262,8 @@ impl Policies {
     ) -> (BTreeMap<Subject, EndpointRules>, BTreeMap<PolicyKey, PolicyEntry>) {
         self.peer_problems.clear();
         for (name, policy) in &self.by_address {
-            let (resolved, problem) = peer_addresses::with_addresses(name, policy, context);
+            let (resolved, problem) =
+                peer_addresses::with_addresses(name, policy, &mut self.selectors_by_address, context);
             self.peer_problems.extend(problem);
             if self.records.get(name) != Some(&resolved) {
                 self.records.insert(name.clone(), resolved);
@@ -249,11 +280,13 @@ impl Policies {
             .collect();
         self.update_selected(&subjects);
         let applying: BTreeSet<_> = self.selected.values().flat_map(|selected| &selected.names).collect();
+        self.resolved.retain(|name, _| applying.contains(name));
         let applying = applying.into_iter().filter_map(|name| self.records.get_key_value(name));
         let applying: Vec<_> = applying.collect();
-        let receivers = Receivers::new(applying.iter().map(|(_, policy)| *policy), context);
+        self.selectors.retain(&applying.iter().flat_map(|(_, policy)| selectors_of(policy)).collect());
+        let has_other_receivers = self.receivers.update(applying.iter().map(|(_, policy)| *policy), context);
         let cidrs = |policy| -> BTreeSet<IpPrefix> {
-            cidr_identities::ranges(policy).chain(receivers.addresses(policy)).collect()
+            cidr_identities::ranges(policy).chain(self.receivers.addresses(policy)).collect()
         };
         let mut cidrs: Vec<_> = applying.into_iter().map(|(name, policy)| (name, cidrs(policy))).collect();
         let without_room = cidr_identities::without_room(&cidrs, context.limits.policy_cidrs());
@@ -261,10 +294,9 @@ impl Policies {
         self.without_room = without_room.into_iter().map(|name| (name, map)).collect();
         cidrs.retain(|(name, _)| !self.without_room.contains_key(*name));
         let wanted = cidrs.into_iter().flat_map(|(_, cidrs)| cidrs).collect();
-        if self.cidr_identities.assign(wanted, !context.is_complete) || receivers != self.receivers {
+        if self.cidr_identities.assign(wanted, !context.is_complete) || has_other_receivers {
             self.resolved.clear();
         }
-        self.receivers = receivers;
         self.active = subjects
             .iter()
             .filter(|(_, labels)| labels.is_some())
@@ -350,7 +382,9 @@ impl Policies {
             let ports: BTreeSet<NamedPort> = ports.cloned().collect();
             let by_ports = self.resolved.entry(name.clone()).or_default();
             let rules = by_ports.entry(ports).or_insert_with_key(|ports| {
-                context.resolve(policy, ports, &self.receivers, &self.cidr_identities).map(Arc::new)
+                context
+                    .resolve(policy, ports, &self.receivers, &self.cidr_identities, &mut self.selectors)
+                    .map(Arc::new)
             });
             if let Some(rules) = rules {
                 resolved.push((name.clone(), Arc::clone(rules)));
@@ -387,6 +421,15 @@ impl Policies {
             .chain(without_room)
             .chain(self.peer_problems.iter().cloned())
     }
+}
+
+/// The selectors of peers in the rules of a policy.
+fn selectors_of(policy: &Policy) -> impl Iterator<Item = &Selector> {
+    let peers = peer_addresses::rules(policy).filter_map(PolicyRule::own_peers).flatten();
+    peers.filter_map(|peer| match peer {
+        PolicyPeer::Pods(selector) => Some(selector),
+        PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
+    })
 }
 
 const fn full_policy_map(size: usize) -> FullMap {

@@ -7,6 +7,7 @@ mod failover;
 mod faults;
 mod fixture;
 mod frontends;
+mod growth;
 mod health;
 mod map_limits;
 mod map_writes;

@@ -88,7 +88,6 @@ impl Mesh {
         if !self.private_keys.update(&name, layout, value.is_some(), self.own.contains(&name)) {
             return Ok(());
         }
-        self.forget_resolved_policies(&name);
         if name.kind() == Kind::Nodes {
             self.own_topology = None;
         }
@@ -97,9 +96,7 @@ impl Mesh {
         let was_in_rules = self.is_in_rules(&cluster, &name);
         let applied = self.own.apply(name.clone(), value);
         self.note_change(&cluster, &name, before);
-        if was_in_rules || self.is_in_rules(&cluster, &name) {
-            self.note_policies();
-        }
+        self.note_rules(&cluster, &name, was_in_rules);
         Ok(applied?)
     }
 
@@ -113,7 +110,6 @@ impl Mesh {
         }
         let keyspace = Keyspace::cache(cluster.clone());
         let Some(name) = parsed(&keyspace, key)? else { return Ok(()) };
-        self.forget_resolved_policies(&name);
         let before = self.backend_node(&cluster, &name);
         let was_in_rules = self.is_in_rules(&cluster, &name);
         let applied = self.peer(&cluster).records.apply(name.clone(), value);
@@ -121,9 +117,7 @@ impl Mesh {
             self.block_users.update(&cluster, &self.peers[&cluster].records, ip.covered().network());
         }
         self.note_change(&cluster, &name, before);
-        if was_in_rules || self.is_in_rules(&cluster, &name) {
-            self.note_policies();
-        }
+        self.note_rules(&cluster, &name, was_in_rules);
         applied?;
         self.forget_if_empty(&cluster);
         if value.is_some() { self.check_claim(&cluster, key, &name) } else { Ok(()) }
@@ -139,7 +133,6 @@ impl Mesh {
             .transpose();
         self.recompute();
         self.peer(&cluster).config = decoded.as_ref().ok().cloned().flatten();
-        self.policies.forget_resolved();
         self.set_ids();
         self.update_synced_clusters();
         self.forget_if_empty(&cluster);
@@ -256,10 +249,13 @@ impl Mesh {
         let applied = own_record(&mut self.pods, name.clone(), key, value);
         let mut changed = before.iter().chain(self.pods.get(&name));
         let is_in_rules = |pod: &LocalPod| {
-            self.policies.depend_on(NumericIdentity(pod.identity), &pod.named_ports)
+            self.policies.depend_on(&self.local.cluster, NumericIdentity(pod.identity), &pod.named_ports)
                 || self.needs_address_of(pod)
         };
-        if is_here || changed.any(is_in_rules) {
+        if changed.any(is_in_rules) {
+            self.policies.note_cluster(&self.local.cluster);
+            self.note_policies();
+        } else if is_here {
             self.note_policies();
         }
         applied?;
@@ -306,13 +302,6 @@ impl Mesh {
         self.own_topology = Some(own);
         taken
             .map_or(Ok(()), |(address, owner)| Err(ApplyError::Claim { key: key.to_owned(), address, owner }))
-    }
-
-    /// Policies have to be resolved again if identities change.
-    fn forget_resolved_policies(&mut self, name: &RecordName) {
-        if name.kind() == Kind::Identities {
-            self.policies.forget_resolved();
-        }
     }
 
     fn peer(&mut self, cluster: &ClusterName) -> &mut Peer {

@@ -115,19 +115,37 @@ impl Mesh {
         }
     }
 
-    /// Whether policy rules depend on a record.
+    /// Records a change of a record of `cluster` for the rules. `was_in_rules` is [`Mesh::is_in_rules`] before the change.
+    pub(super) fn note_rules(&mut self, cluster: &ClusterName, name: &RecordName, was_in_rules: bool) {
+        let mut is_in_rules = was_in_rules || self.is_in_rules(cluster, name);
+        if let RecordName::Identity(identity) = name {
+            let records = self.peers.get(cluster).map_or(&self.own, |peer| &peer.records);
+            // Otherwise a peer could remove the identity of another cluster from rules.
+            if records.id().is_some_and(|id| id.owns(*identity)) {
+                is_in_rules |=
+                    self.policies.set_labels(cluster, *identity, records.identities().get(identity));
+            }
+        }
+        if is_in_rules {
+            self.policies.note_cluster(cluster);
+            self.note_policies();
+        }
+    }
+
+    /// Whether policy rules depend on a record in another way than by a selector of identities.
     pub(super) fn is_in_rules(&self, cluster: &ClusterName, name: &RecordName) -> bool {
         match name {
             RecordName::Service(service) => self.policies.refer_to(service),
             RecordName::Ip(ip) if *cluster == self.local.cluster => {
                 let pod = || self.own.ips().get(ip)?.pod().and_then(|pod| self.pods.get(&pod));
-                self.policies.depend_on_addresses() || pod().is_some_and(|pod| self.needs_address_of(pod))
+                self.policies.depend_on_addresses(cluster)
+                    || pod().is_some_and(|pod| self.needs_address_of(pod))
             }
             RecordName::Ip(ip) => {
                 let Some(records) = self.peers.get(cluster).map(|peer| &peer.records) else { return false };
                 let Some(owner) = records.ips().get(ip) else { return false };
                 let labels = records.identities().get(&owner.identity);
-                self.policies.depend_on(owner.identity, owner.named_ports())
+                self.policies.depend_on(cluster, owner.identity, owner.named_ports())
                     || labels.is_some_and(|labels| self.policies.need_remote_address(labels, owner))
             }
             // During the first list, it would be checked for all identities in vain.

@@ -92,6 +92,7 @@ impl Mesh {
             return MapContents::default();
         }
         (self.changes, self.has_old_problems) = (Some(Changes::default()), false);
+        self.policies.clear_caches();
         let topology = self.topology();
         let nodes = self.number_nodes(&topology);
         let (endpoints, policy) = self.endpoints_and_policy(&topology);

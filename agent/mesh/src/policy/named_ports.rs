@@ -14,12 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    IpPrefix, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer, PortName, Protocol,
-    Selector,
+    ClusterName, IpOrPrefix, IpPrefix, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy,
+    PolicyPeer, PortName, Protocol, Selector,
 };
 
 use super::PolicyContext;
 use crate::ipcache::is_single;
+use crate::records::{IpOwner, Records};
 
 /// Pods of this node with the same rules: all have these labels, and these numbers for names in ingress rules.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,9 +32,21 @@ pub(crate) struct Subject {
 }
 
 /// The ports of pods that egress rules refer to by name.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Receivers {
+    /// The names in rules, and whether rules select their receivers by address.
+    names: BTreeMap<String, bool>,
+    /// Only clusters that have such ports.
+    clusters: BTreeMap<ClusterName, ClusterPorts>,
+    /// Clusters that may have other ports now.
+    changed: BTreeSet<ClusterName>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ClusterPorts {
     by_name: BTreeMap<String, BTreeMap<NumericIdentity, Ports>>,
+    /// Whether some are [`Ports::ByAddress`].
+    has_addresses: bool,
 }
 
 /// The ports that the pods of an identity have under one name.
@@ -45,9 +58,14 @@ pub(super) enum Ports {
 }
 
 impl Receivers {
-    /// Finds the ports with the names in egress rules of `policies`.
-    pub(super) fn new<'a>(policies: impl Iterator<Item = &'a Policy>, context: &PolicyContext<'_>) -> Self {
-        // Whether rules select the receivers by address.
+    /// Finds the ports with the names in egress rules of `policies`, and returns whether they have changed.
+    ///
+    /// It looks at the pods of all clusters only for a new name.
+    pub(super) fn update<'a>(
+        &mut self,
+        policies: impl Iterator<Item = &'a Policy>,
+        context: &PolicyContext<'_>,
+    ) -> bool {
         let mut names: BTreeMap<&str, bool> = BTreeMap::new();
         for rule in policies.flat_map(|policy| policy.egress.iter().flatten()) {
             let by_address =
@@ -56,46 +74,65 @@ impl Receivers {
                 *names.entry(&port.name).or_default() |= by_address;
             }
         }
-        if names.is_empty() {
-            return Self::default();
+        let has_new_name = names.iter().any(|(name, by_address)| self.names.get(*name) != Some(by_address));
+        self.names = names.into_iter().map(|(name, by_address)| (name.to_owned(), by_address)).collect();
+        for ports in self.clusters.values_mut() {
+            ports.by_name.retain(|name, _| self.names.contains_key(name));
         }
-        // A policy can have more names than all pods together.
-        let used: BTreeSet<&str> =
-            context.named_ports().flat_map(|(_, ports)| ports).map(|port| port.name.as_str()).collect();
-        let by_name = names.into_iter().map(|(name, by_address)| {
-            let ports = if used.contains(name) {
-                ports_by_identity(name, by_address, context)
-            } else {
-                BTreeMap::new()
-            };
-            (name.to_owned(), ports)
-        });
-        Self { by_name: by_name.collect() }
+        let changed = std::mem::take(&mut self.changed);
+        let mut has_changed = false;
+        for (cluster, records) in context.all_records() {
+            // Addresses also depend on the nodes that own them.
+            if has_new_name || changed.contains(cluster) || self.has_addresses(cluster) {
+                let ports = context.ports_in(cluster, records, &self.names);
+                has_changed |= self.clusters.remove(cluster) != ports;
+                self.clusters.extend(ports.map(|ports| (cluster.clone(), ports)));
+            }
+        }
+        has_changed
     }
 
-    /// The ports with this name, by identity.
-    pub(super) fn with_name(&self, name: &str) -> Option<&BTreeMap<NumericIdentity, Ports>> {
-        self.by_name.get(name)
+    /// Lets the next [update](Self::update) look at the pods of a cluster.
+    pub(super) fn note_cluster(&mut self, cluster: &ClusterName) {
+        self.changed.insert(cluster.clone());
+    }
+
+    /// The ports with this name in a cluster, by identity.
+    pub(super) fn with_name(
+        &self,
+        cluster: &ClusterName,
+        name: &str,
+    ) -> impl Iterator<Item = (&NumericIdentity, &Ports)> + use<'_> {
+        self.clusters.get(cluster).and_then(|ports| ports.by_name.get(name)).into_iter().flatten()
     }
 
     /// The addresses that need a CIDR identity for the egress rules of a policy.
-    pub(super) fn addresses(&self, policy: &Policy) -> impl Iterator<Item = IpPrefix> {
+    pub(super) fn addresses(&self, policy: &Policy) -> Vec<IpPrefix> {
         let rules = policy.egress.iter().flatten();
         let names: BTreeSet<&str> =
             rules.flat_map(|rule| &rule.port_names).map(|port| port.name.as_str()).collect();
-        let ports = names.into_iter().filter_map(|name| self.by_name.get(name)).flat_map(BTreeMap::values);
-        let by_address = ports.filter_map(|ports| match ports {
+        let by_identity = names.into_iter().flat_map(|name| {
+            let clusters = self.clusters.values().filter(|ports| ports.has_addresses);
+            clusters.filter_map(move |ports| ports.by_name.get(name))
+        });
+        let by_address = by_identity.flat_map(BTreeMap::values).filter_map(|ports| match ports {
             Ports::Same(_) => None,
             Ports::ByAddress(addresses) => Some(addresses.keys()),
         });
-        by_address.flatten().map(|address| IpPrefix::host(*address))
+        by_address.flatten().map(|address| IpPrefix::host(*address)).collect()
     }
 
     /// Whether a pod changes nothing, because its identity is known to have these ports.
-    pub(super) fn knows(&self, identity: NumericIdentity, ports: &[NamedPort]) -> bool {
-        self.by_name.iter().all(|(name, identities)| {
+    pub(super) fn knows(
+        &self,
+        cluster: &ClusterName,
+        identity: NumericIdentity,
+        ports: &[NamedPort],
+    ) -> bool {
+        let known = self.clusters.get(cluster);
+        self.names.keys().all(|name| {
             let ports = with_name(ports, name);
-            match identities.get(&identity) {
+            match known.and_then(|known| known.by_name.get(name)?.get(&identity)) {
                 Some(Ports::Same(known)) => *known == ports,
                 Some(Ports::ByAddress(_)) => false,
                 None => ports.is_empty(),
@@ -104,61 +141,88 @@ impl Receivers {
     }
 
     /// Whether pods with this identity have one of the ports.
-    pub(super) fn contains(&self, identity: NumericIdentity) -> bool {
-        self.by_name.values().any(|identities| identities.contains_key(&identity))
+    pub(super) fn contains(&self, cluster: &ClusterName, identity: NumericIdentity) -> bool {
+        let mut by_identity = self.clusters.get(cluster).into_iter().flat_map(|ports| ports.by_name.values());
+        by_identity.any(|identities| identities.contains_key(&identity))
     }
 
-    /// Whether rules depend on the addresses of pods.
-    pub(super) fn has_addresses(&self) -> bool {
-        self.by_name.values().flat_map(BTreeMap::values).any(|ports| matches!(ports, Ports::ByAddress(_)))
+    /// Whether rules depend on the addresses of the pods in a cluster.
+    pub(super) fn has_addresses(&self, cluster: &ClusterName) -> bool {
+        self.clusters.get(cluster).is_some_and(|ports| ports.has_addresses)
     }
 }
 
 impl PolicyContext<'_> {
-    /// The named ports of all pods, with their identity.
-    fn named_ports(&self) -> impl Iterator<Item = (NumericIdentity, &[NamedPort])> {
-        let own = self.pods.values().map(|pod| (NumericIdentity(pod.identity), &pod.named_ports[..]));
-        let owners = self.peers.values().flat_map(|records| records.ips().values());
-        own.chain(owners.map(|owner| (owner.identity, owner.named_ports())))
+    /// Finds the ports with these [names](Receivers::names) in a cluster. `None` if it has none.
+    fn ports_in(
+        &self,
+        cluster: &ClusterName,
+        records: &Records,
+        names: &BTreeMap<String, bool>,
+    ) -> Option<ClusterPorts> {
+        if names.is_empty() {
+            return None;
+        }
+        let pods: Vec<(NumericIdentity, &[NamedPort])> = if *cluster == self.local.cluster {
+            self.pods.values().map(|pod| (NumericIdentity(pod.identity), &pod.named_ports[..])).collect()
+        } else {
+            records.ips().values().map(|owner| (owner.identity, owner.named_ports())).collect()
+        };
+        // A policy can have more names than all pods together.
+        let used: BTreeSet<&str> =
+            pods.iter().flat_map(|(_, ports)| *ports).map(|port| port.name.as_str()).collect();
+        let mut found = ClusterPorts { by_name: BTreeMap::new(), has_addresses: false };
+        for (name, by_address) in used.into_iter().filter_map(|name| names.get_key_value(name)) {
+            let mut ports = ports_by_identity(name, *by_address, &pods);
+            if ports.values().any(|ports| matches!(ports, Ports::ByAddress(_))) {
+                self.add_addresses(cluster, records, name, &mut ports);
+                found.has_addresses = true;
+            }
+            found.by_name.insert(name.clone(), ports);
+        }
+        (!found.by_name.is_empty()).then_some(found)
+    }
+
+    fn add_addresses(
+        &self,
+        cluster: &ClusterName,
+        records: &Records,
+        name: &str,
+        found: &mut BTreeMap<NumericIdentity, Ports>,
+    ) {
+        let ports_of = |ip: IpOrPrefix, owner: &IpOwner| {
+            if *cluster == self.local.cluster {
+                return Some(with_name(&self.pods.get(&owner.pod()?)?.named_ports, name));
+            }
+            // Otherwise a peer could open ports of other clusters.
+            let is_own = is_single(ip) && self.topology.may_have(cluster, ip.covered().network());
+            is_own.then(|| with_name(owner.named_ports(), name))
+        };
+        for (ip, owner) in records.ips() {
+            let Some(Ports::ByAddress(addresses)) = found.get_mut(&owner.identity) else { continue };
+            if let Some(ports) = ports_of(*ip, owner).filter(|ports| !ports.is_empty()) {
+                addresses.insert(ip.covered().network(), ports);
+            }
+        }
     }
 }
 
+/// Returns the ports with a name, by identity. Those [by address](Ports::ByAddress) have no addresses yet.
 fn ports_by_identity(
     name: &str,
     by_address: bool,
-    context: &PolicyContext<'_>,
+    pods: &[(NumericIdentity, &[NamedPort])],
 ) -> BTreeMap<NumericIdentity, Ports> {
     let mut found: BTreeMap<NumericIdentity, Ports> = BTreeMap::new();
-    for (identity, ports) in context.named_ports() {
+    for (identity, ports) in pods {
         let ports = with_name(ports, name);
         let is_different = by_address && !ports.is_empty();
-        let known = found.entry(identity).or_insert_with(|| Ports::Same(ports.clone()));
+        let known = found.entry(*identity).or_insert_with(|| Ports::Same(ports.clone()));
         if is_different || matches!(known, Ports::Same(same) if *same != ports) {
             *known = Ports::ByAddress(BTreeMap::new());
         }
     }
     found.retain(|_, ports| !matches!(ports, Ports::Same(same) if same.is_empty()));
-    if found.values().all(|ports| matches!(ports, Ports::Same(_))) {
-        return found;
-    }
-    for (ip, owner) in context.records.ips() {
-        let Some(Ports::ByAddress(addresses)) = found.get_mut(&owner.identity) else { continue };
-        let Some(pod) = owner.pod().and_then(|pod| context.pods.get(&pod)) else { continue };
-        let ports = with_name(&pod.named_ports, name);
-        if !ports.is_empty() {
-            addresses.insert(ip.covered().network(), ports);
-        }
-    }
-    for (cluster, records) in &context.peers {
-        for (ip, owner) in records.ips() {
-            let Some(Ports::ByAddress(addresses)) = found.get_mut(&owner.identity) else { continue };
-            let (address, ports) = (ip.covered().network(), with_name(owner.named_ports(), name));
-            // Otherwise a peer could open ports of other clusters.
-            if !ports.is_empty() && is_single(*ip) && context.topology.may_have(cluster, address) {
-                addresses.insert(address, ports);
-            }
-        }
-    }
     found
 }
 

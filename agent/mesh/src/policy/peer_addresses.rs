@@ -14,6 +14,7 @@ use landbridge_kvstore_schema::{
     NamespacedName, NumericIdentity, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
 };
 
+use super::selector_cache::SelectorCache;
 use super::{PolicyContext, selector};
 use crate::Problem;
 use crate::ipcache::is_single;
@@ -55,6 +56,7 @@ pub(super) fn include(policy: &Policy, labels: &Labels, pod: &LocalPod) -> bool 
 pub(super) fn with_addresses(
     name: &NamespacedName,
     policy: &Policy,
+    selectors: &mut SelectorCache,
     context: &PolicyContext<'_>,
 ) -> (Policy, Option<Problem>) {
     let (mut policy, mut problem) = (policy.clone(), None);
@@ -72,9 +74,12 @@ pub(super) fn with_addresses(
                     continue;
                 };
                 addresses.extend(context.addresses_of(selector.selector));
+                let on_identity =
+                    Selector { expressions: selector.conditions_on_identity().cloned().collect() };
+                let identities = selectors.select(&on_identity, context);
                 let mut uncertain = Vec::new();
                 for cluster in context.peers.keys() {
-                    let found = context.remote_addresses_of(name, selector, cluster);
+                    let found = context.remote_addresses_of(name, selector, identities, cluster);
                     addresses.extend(found.addresses);
                     problem = problem.take().or(found.problem);
                     uncertain.extend(found.is_uncertain.then(|| cluster.to_string()));
@@ -146,15 +151,18 @@ struct RemotePods {
 }
 
 impl PolicyContext<'_> {
+    /// `identities` are those that the selector may match, in all clusters.
     fn remote_addresses_of(
         &self,
         policy: &NamespacedName,
         selector: ByAddress<'_>,
+        identities: &BTreeSet<NumericIdentity>,
         cluster: &ClusterName,
     ) -> RemotePods {
         let records = self.peers[cluster];
+        let identities = records.id().into_iter().flat_map(|id| identities.range(id.identities()));
         let identities: BTreeMap<_, _> =
-            records.identities().iter().filter(|(_, labels)| selector.may_select(labels)).collect();
+            identities.filter_map(|identity| records.identities().get_key_value(identity)).collect();
         if identities.is_empty() {
             return RemotePods::default();
         }

@@ -12,6 +12,7 @@ use landbridge_kvstore_schema::{
 use super::cidr_identities::{CidrIdentities, block_identity};
 use super::named_ports::{self, Ports, Receivers};
 use super::rule_sets::RuleSet;
+use super::selector_cache::SelectorCache;
 use super::{PolicyContext, ResolvedPolicy, port_range, selector};
 use crate::service::protocol_numbers;
 
@@ -25,7 +26,9 @@ impl PolicyContext<'_> {
         own_ports: &BTreeSet<NamedPort>,
         receivers: &Receivers,
         cidr_identities: &CidrIdentities,
+        selectors: &mut SelectorCache,
     ) -> Option<ResolvedPolicy> {
+        let mut peers = |rule: &PolicyRule| self.peers(rule, cidr_identities, selectors);
         let default_allow = [policy.ingress_default_allow, policy.egress_default_allow];
         let mut resolved = ResolvedPolicy { default_allow, ..ResolvedPolicy::default() };
         if let Some(rules) = &policy.ingress {
@@ -33,11 +36,11 @@ impl PolicyContext<'_> {
                 named_ports::named(&rule.port_names, own_ports).flat_map(named_port).collect()
             };
             let receivers = |_: &PolicyRule| Vec::new();
-            resolved.ingress = Some(self.resolve_rules(rules, cidr_identities, named, receivers)?);
+            resolved.ingress = Some(self.resolve_rules(rules, &mut peers, named, receivers)?);
         }
         if let Some(rules) = &policy.egress {
             let receivers = |rule: &PolicyRule| self.receivers(rule, receivers, cidr_identities);
-            resolved.egress = Some(self.resolve_rules(rules, cidr_identities, |_| Vec::new(), receivers)?);
+            resolved.egress = Some(self.resolve_rules(rules, &mut peers, |_| Vec::new(), receivers)?);
         }
         Some(resolved)
     }
@@ -46,7 +49,7 @@ impl PolicyContext<'_> {
     fn resolve_rules(
         &self,
         rules: &[PolicyRule],
-        cidr_identities: &CidrIdentities,
+        mut peers: impl FnMut(&PolicyRule) -> Vec<(PeerKind, u32)>,
         named: impl Fn(&PolicyRule) -> Vec<PolicyKey>,
         receivers: impl Fn(&PolicyRule) -> Vec<PolicyKey>,
     ) -> Option<RuleSet> {
@@ -56,7 +59,7 @@ impl PolicyContext<'_> {
             let mut ports = ports(rule.own_ports());
             ports.extend(named(rule));
             ports.extend(rule.icmp_types.iter().copied().map(icmp));
-            for (kind, peer) in self.peers(rule, cidr_identities) {
+            for (kind, peer) in peers(rule) {
                 for ports in &ports {
                     rule_set.add(PolicyKey { peer, kind: kind as u8, ..*ports }, verdict);
                 }
@@ -87,13 +90,15 @@ impl PolicyContext<'_> {
             found.extend(ports.map(|key| PolicyKey { peer, kind: PeerKind::Identity as u8, ..key }));
         };
         let names: BTreeSet<&str> = rule.port_names.iter().map(|port| port.name.as_str()).collect();
-        for by_identity in names.into_iter().filter_map(|name| receivers.with_name(name)) {
-            for (identity, labels) in &self.identities {
-                match by_identity.get(identity) {
-                    Some(Ports::Same(ports)) if self.is_peer(rule, *identity, labels, None) => {
-                        add(identity.0, ports);
+        for (cluster, records) in self.all_records() {
+            for (identity, ports) in names.iter().flat_map(|name| receivers.with_name(cluster, name)) {
+                let Some(labels) = records.identities().get(identity) else { continue };
+                match ports {
+                    Ports::Same(ports) if self.is_peer(rule, *identity, labels, None) => {
+                        add(identity.0, ports)
                     }
-                    Some(Ports::ByAddress(addresses)) => {
+                    Ports::Same(_) => {}
+                    Ports::ByAddress(addresses) => {
                         for (address, ports) in addresses {
                             let cidr = cidr_identities.get(IpPrefix::host(*address));
                             let is_peer = self.is_peer(rule, *identity, labels, Some(*address));
@@ -102,14 +107,18 @@ impl PolicyContext<'_> {
                             }
                         }
                     }
-                    Some(Ports::Same(_)) | None => {}
                 }
             }
         }
         found
     }
 
-    fn peers(&self, rule: &PolicyRule, cidr_identities: &CidrIdentities) -> Vec<(PeerKind, u32)> {
+    fn peers(
+        &self,
+        rule: &PolicyRule,
+        cidr_identities: &CidrIdentities,
+        selectors: &mut SelectorCache,
+    ) -> Vec<(PeerKind, u32)> {
         let Some(peers) = rule.own_peers() else { return vec![(PeerKind::Any, 0)] };
         let mut found = Vec::new();
         if self.is_world(peers, rule.deny) {
@@ -117,7 +126,7 @@ impl PolicyContext<'_> {
         }
         for peer in peers {
             match peer {
-                PolicyPeer::Pods(selector) => self.pods(selector, &mut found),
+                PolicyPeer::Pods(selector) => self.pods(selector, selectors, &mut found),
                 PolicyPeer::Entity(entity) => {
                     found.extend(self.entity(*entity));
                     if *entity == Entity::World {
@@ -153,21 +162,21 @@ impl PolicyContext<'_> {
         if deny { is_covered != [false; 2] } else { (ipv4 || ipv6) && is_covered == self.pod_families }
     }
 
-    fn pods(&self, selector: &Selector, found: &mut Vec<(PeerKind, u32)>) {
+    fn pods(&self, selector: &Selector, selectors: &mut SelectorCache, found: &mut Vec<(PeerKind, u32)>) {
         match selector::clusters(selector) {
             // The selector matches whole clusters, including pods that are not known yet. One rule per
             // cluster is enough.
             Some(selector::Clusters::All) => found.push((PeerKind::Mesh, 0)),
             Some(selector::Clusters::Named(names)) => {
-                let known = self
-                    .clusters
-                    .iter()
-                    .filter(|(name, _)| names.iter().any(|wanted| wanted == name.as_str()));
-                found.extend(known.map(|(_, id)| (PeerKind::Cluster, u32::from(id.get()))));
+                let named =
+                    self.all_records().filter(|(name, _)| names.iter().any(|wanted| wanted == name.as_str()));
+                let ids = named.filter_map(|(_, records)| records.id());
+                found.extend(ids.map(|id| (PeerKind::Cluster, u32::from(id.get()))));
             }
             None => {
-                let selected = self.identities.iter().filter(|(_, labels)| selector.selects(labels));
-                found.extend(selected.map(|(identity, _)| (PeerKind::Identity, identity.0)));
+                found.extend(
+                    selectors.select(selector, self).iter().map(|identity| (PeerKind::Identity, identity.0)),
+                );
             }
         }
     }
@@ -179,7 +188,7 @@ impl PolicyContext<'_> {
             // As in Cilium, nodes of all clusters have the same identity, so that this includes nodes of
             // other clusters.
             Entity::Cluster => vec![
-                (PeerKind::Cluster, u32::from(self.local.get())),
+                (PeerKind::Cluster, u32::from(self.local.id.get())),
                 (PeerKind::Identity, identity::HOST),
                 (PeerKind::Identity, identity::HEALTH),
                 (PeerKind::Identity, identity::REMOTE_NODE),
@@ -202,7 +211,7 @@ impl PolicyContext<'_> {
         peers.iter().any(|peer| match peer {
             PolicyPeer::Pods(selector) => selector.selects(labels),
             PolicyPeer::Entity(Entity::All | Entity::ClusterMesh) => true,
-            PolicyPeer::Entity(Entity::Cluster) => self.local.owns(identity),
+            PolicyPeer::Entity(Entity::Cluster) => self.local.id.owns(identity),
             PolicyPeer::Entity(Entity::World | Entity::Host | Entity::RemoteNode) => false,
             PolicyPeer::Addresses { range, except, mesh } => {
                 let is_within = |address| {

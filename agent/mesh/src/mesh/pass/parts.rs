@@ -139,19 +139,11 @@ impl Mesh {
         let in_rules = self.services.iter().filter(|(name, _)| self.policies.refer_to(name));
         let backends =
             in_rules.map(|(name, service)| (name, self.backends(name, service, topology))).collect();
-        let peers = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records));
-        let clusters = || std::iter::once((&self.local.cluster, &self.own)).chain(peers.clone());
         let context = policy::PolicyContext {
-            local: self.local.id,
-            clusters: clusters().filter_map(|(cluster, records)| Some((cluster, records.id()?))).collect(),
-            identities: clusters()
-                .flat_map(|(_, records)| {
-                    records.identities().iter().map(|(identity, labels)| (*identity, labels))
-                })
-                .collect(),
+            local: &self.local,
             pods: &self.pods,
             records: &self.own,
-            peers: peers.collect(),
+            peers: self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect(),
             topology,
             backends,
             pod_families: [IpAddr::is_ipv4, IpAddr::is_ipv6].map(|is| self.endpoints.keys().any(is)),

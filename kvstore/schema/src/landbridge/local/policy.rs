@@ -163,7 +163,7 @@ pub struct ServiceName {
 }
 
 /// A label selector: all expressions have to match. Without expressions, it selects everything.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Selector {
     pub expressions: Vec<LabelExpression>,
@@ -177,7 +177,7 @@ impl Selector {
 }
 
 /// A condition on one label.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LabelExpression {
     pub key: LabelKey,
@@ -210,7 +210,7 @@ impl LabelExpression {
 }
 
 /// Operators of Kubernetes label selectors. `NotIn` also matches if the label is missing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum LabelOperator {
     In,
     NotIn,

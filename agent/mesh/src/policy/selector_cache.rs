@@ -1,0 +1,40 @@
+//! The identities that selectors match. All identities of the mesh are checked only for a new selector.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landbridge_kvstore_schema::{Labels, NumericIdentity, Selector};
+
+use super::PolicyContext;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct SelectorCache(BTreeMap<Selector, BTreeSet<NumericIdentity>>);
+
+impl SelectorCache {
+    /// Returns the identities that a selector matches, and follows it from now on.
+    pub(super) fn select(
+        &mut self,
+        selector: &Selector,
+        context: &PolicyContext<'_>,
+    ) -> &BTreeSet<NumericIdentity> {
+        self.0.entry(selector.clone()).or_insert_with(|| {
+            let identities = context.all_records().flat_map(|(_, records)| records.identities());
+            identities.filter(|(_, labels)| selector.selects(labels)).map(|(identity, _)| *identity).collect()
+        })
+    }
+
+    /// Follows a change of an identity, which has no labels if it is gone. Returns whether a selector matches other
+    /// identities now.
+    pub(super) fn update(&mut self, identity: NumericIdentity, labels: Option<&Labels>) -> bool {
+        let mut has_changed = false;
+        for (selector, selected) in &mut self.0 {
+            let is_selected = labels.is_some_and(|labels| selector.selects(labels));
+            has_changed |= if is_selected { selected.insert(identity) } else { selected.remove(&identity) };
+        }
+        has_changed
+    }
+
+    /// Forgets all other selectors.
+    pub(super) fn retain(&mut self, used: &BTreeSet<&Selector>) {
+        self.0.retain(|selector, _| used.contains(selector));
+    }
+}
