@@ -69,26 +69,6 @@ impl Addresses {
         local
     }
 
-    /// Returns all addresses that a cluster has got or lost.
-    pub fn changed(before: &AddressesByCluster, after: &AddressesByCluster) -> Self {
-        let missing = |cidrs: &[IpPrefix], other: &[IpPrefix]| {
-            let other: BTreeSet<_> = other.iter().collect();
-            cidrs.iter().filter(|cidr| !other.contains(cidr)).copied().collect::<Vec<_>>()
-        };
-        let (mut changed, none) = (Self::default(), Self::default());
-        for (one, other) in [(before, after), (after, before)] {
-            for (cluster, one) in one.iter() {
-                let other = other.get(cluster).unwrap_or(&none);
-                if one != other {
-                    changed.pod_cidrs.extend(missing(&one.pod_cidrs, &other.pod_cidrs));
-                    changed.service_cidrs.extend(missing(&one.service_cidrs, &other.service_cidrs));
-                    changed.nodes.extend(one.nodes.difference(&other.nodes));
-                }
-            }
-        }
-        changed
-    }
-
     /// Returns the first CIDR or node address of this cluster that overlaps `range`.
     pub fn find_overlap(&self, range: &IpPrefix) -> Option<IpPrefix> {
         let mut cidrs = self.pod_cidrs.iter().chain(&self.service_cidrs);

@@ -245,11 +245,7 @@ impl PeerWatchers {
             };
             if let Some(running) = self.running.get_mut(name) {
                 running.peer = peer.clone();
-                running.rules.send_if_modified(|current| {
-                    let is_changed = *current != rules;
-                    *current = rules;
-                    is_changed
-                });
+                running.rules.send_replace(rules);
             } else {
                 let running = self.start(name, peer, rules);
                 self.running.insert(name.clone(), running);

@@ -189,6 +189,20 @@ pub(super) fn underlay_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
 }
 
 impl AdmissionRules {
+    /// Whether another cluster uses an address of the peer's pod CIDRs.
+    pub(super) fn shares_pod_cidrs(&self) -> bool {
+        self.pod_cidrs
+            .iter()
+            .any(|cidr| self.clusters.find_overlap(cidr, &self.origin.keyspace.cluster).is_some())
+    }
+
+    /// Whether no other cluster uses the address of a node.
+    pub(super) fn allows_node_at(&self, address: IpAddr) -> bool {
+        let peer = &self.origin.keyspace.cluster;
+        self.node_owners.get(address).is_none_or(|owner| owner == peer)
+            && self.clusters.find_overlap(&IpPrefix::host(address), peer).is_none()
+    }
+
     /// Checks a range that the peer assigns to pods.
     fn check_pod_range(&self, field: &'static str, range: &IpPrefix) -> Result<(), Refusal> {
         if !self.pod_cidrs.iter().any(|agreed| contains(agreed, range)) {

@@ -17,10 +17,9 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use landbridge_kvstore_client::Write;
-use landbridge_kvstore_schema::{IpPrefix, KeyError, Keyspace, Kind, RecordName};
+use landbridge_kvstore_schema::{KeyError, Keyspace, Kind, RecordName};
 
 use super::admission::{AdmissionRules, Admitted, KINDS, Refusal, admit, limit, limit_bytes};
-use crate::addresses::Addresses;
 
 /// Maximum number of refused records in [`Counts::refusals`], and one more line per exceeded limit.
 pub const MAX_LISTED_REFUSALS: usize = 20;
@@ -43,6 +42,8 @@ pub struct Mirror {
     bytes: BTreeMap<Kind, usize>,
     /// Addresses of the admitted nodes, with the number of nodes that have each.
     nodes: BTreeMap<IpAddr, usize>,
+    /// Likewise the hosts of the admitted pods. They need not be among `nodes`.
+    hosts: BTreeMap<IpAddr, usize>,
     /// Increases whenever a record of a node changes.
     node_changes: u64,
     invalid_keys: BTreeSet<String>,
@@ -76,6 +77,7 @@ impl Mirror {
             refused: BTreeSet::new(),
             bytes: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            hosts: BTreeMap::new(),
             node_changes: 0,
             invalid_keys: BTreeSet::new(),
             overflow: BTreeMap::new(),
@@ -116,6 +118,7 @@ impl Mirror {
         self.refused.remove(&(name.kind(), name.clone()));
         self.node_changes += u64::from(name.kind() == Kind::Nodes);
         let Ok(admitted) = result else { return Vec::new() };
+        recount(&mut self.hosts, &admitted.host, []);
         let delete = Write::Delete { key: self.copy.key(name) };
         let services = self.replace_node(&admitted.node_addresses, &BTreeSet::new());
         [delete].into_iter().chain(services).collect()
@@ -123,30 +126,29 @@ impl Mirror {
 
     /// Checks the records that new rules can affect. Returns the changes of the copy.
     pub fn set_rules(&mut self, rules: AdmissionRules) -> Vec<Write> {
-        if rules == self.rules {
-            return Vec::new();
-        }
-        self.changes += 1;
         let before = std::mem::replace(&mut self.rules, rules);
-        let AdmissionRules { origin, pod_cidrs, clusters, node_owners } = self.rules.clone();
-        // Nodes and peers come and go. That rarely affects the pods of this peer.
-        let changed = if before.clusters == clusters {
-            Addresses::default()
-        } else {
-            Addresses::changed(&before.clusters, &clusters)
-        };
-        let affects_all = before.origin != origin
-            || before.pod_cidrs != pod_cidrs
-            || pod_cidrs.iter().any(|cidr| changed.find_overlap(cidr).is_some());
-        let has_new_owner = |address: &IpAddr| {
-            before.node_owners.get(*address) != node_owners.get(*address)
-                || changed.find_overlap(&IpPrefix::host(*address)).is_some()
-        };
-        self.recheck(|_, record| match &record.result {
+        let rules = &self.rules;
+        // Nodes and peers come and go, and all peers get new rules each time. That rarely affects their records.
+        let affects_all = before.origin != rules.origin
+            || before.pod_cidrs != rules.pod_cidrs
+            || (before.shares_pod_cidrs() || rules.shares_pod_cidrs()) && before.clusters != rules.clusters;
+        let in_use = self.nodes.keys().chain(self.hosts.keys());
+        let lost: BTreeSet<IpAddr> =
+            in_use.copied().filter(|address| !rules.allows_node_at(*address)).collect();
+        let is_affected = |record: &Record| match &record.result {
             _ if affects_all => true,
-            Ok(admitted) => admitted.node_addresses.iter().chain(&admitted.host).any(has_new_owner),
+            Ok(admitted) => {
+                admitted.node_addresses.iter().chain(&admitted.host).any(|address| lost.contains(address))
+            }
             Err(refusal) => matches!(refusal, Refusal::NodeInUse { .. } | Refusal::AddressInUse { .. }),
-        })
+        };
+        let affected = if affects_all || !lost.is_empty() {
+            values_of(self.records.values().flatten(), is_affected)
+        } else {
+            values_of(self.refused.iter().map(|(kind, name)| (name, &self.records[kind][name])), is_affected)
+        };
+        self.changes += u64::from(!affected.is_empty());
+        self.recheck(affected)
     }
 
     /// Returns the addresses of all nodes that are valid, whether another peer has them or not.
@@ -248,9 +250,10 @@ impl Mirror {
         let nodes = |record: &Record| {
             record.result.as_ref().map(|admitted| admitted.node_addresses.clone()).unwrap_or_default()
         };
-        let new = nodes(&record);
+        let (new, host) = (nodes(&record), record.host());
         self.node_changes += u64::from(name.kind() == Kind::Nodes);
         let before = self.records.entry(name.kind()).or_default().insert(name, record);
+        recount(&mut self.hosts, &before.as_ref().and_then(Record::host), &host);
         let write = match (before.as_ref().and_then(Record::copy), copy) {
             (Some(before), Some(copy)) if *before == copy => None,
             (_, Some(copy)) => Some(Write::Put { key, value: copy.into() }),
@@ -266,28 +269,16 @@ impl Mirror {
         if old == new {
             return Vec::new();
         }
-        for address in new {
-            *self.nodes.entry(*address).or_default() += 1;
-        }
-        for address in old {
-            let count = self.nodes.get_mut(address).expect("an address was counted when it came");
-            *count -= 1;
-            if *count == 0 {
-                self.nodes.remove(address);
-            }
-        }
-        self.recheck(|kind, record| match &record.result {
-            _ if kind != Kind::Services => false,
+        recount(&mut self.nodes, old, new);
+        let services = self.records.get(&Kind::Services).into_iter().flatten();
+        self.recheck(values_of(services, |record| match &record.result {
             Ok(admitted) => admitted.depends_on_nodes,
             Err(refusal) => matches!(refusal, Refusal::OutsidePodCidrs { .. }),
-        })
+        }))
     }
 
-    fn recheck(&mut self, is_affected: impl Fn(Kind, &Record) -> bool) -> Vec<Write> {
-        let is_affected = |(name, record): &(&RecordName, &Record)| is_affected(name.kind(), record);
-        let records = self.records.values().flatten().filter(is_affected);
-        let again: Vec<_> = records.map(|(name, record)| (name.clone(), record.value.clone())).collect();
-        again.into_iter().flat_map(|(name, value)| self.check(name, value)).collect()
+    fn recheck(&mut self, records: Vec<(RecordName, Bytes)>) -> Vec<Write> {
+        records.into_iter().flat_map(|(name, value)| self.check(name, value)).collect()
     }
 
     fn parse_key(&mut self, key: &str) -> Option<RecordName> {
@@ -310,7 +301,38 @@ impl Mirror {
     }
 }
 
+fn values_of<'a>(
+    records: impl Iterator<Item = (&'a RecordName, &'a Record)>,
+    is_wanted: impl Fn(&Record) -> bool,
+) -> Vec<(RecordName, Bytes)> {
+    let wanted = records.filter(|(_, record)| is_wanted(record));
+    wanted.map(|(name, record)| (name.clone(), record.value.clone())).collect()
+}
+
+/// Counts the `new` addresses of a record instead of its `old` ones.
+fn recount<'a>(
+    counts: &mut BTreeMap<IpAddr, usize>,
+    old: impl IntoIterator<Item = &'a IpAddr>,
+    new: impl IntoIterator<Item = &'a IpAddr>,
+) {
+    for address in new {
+        *counts.entry(*address).or_default() += 1;
+    }
+    for address in old {
+        let count = counts.get_mut(address).expect("an address was counted when it came");
+        *count -= 1;
+        if *count == 0 {
+            counts.remove(address);
+        }
+    }
+}
+
 impl Record {
+    /// The node of an admitted pod.
+    fn host(&self) -> Option<IpAddr> {
+        self.result.as_ref().ok()?.host
+    }
+
     /// The value in the copy; `None` if the record is refused.
     fn copy(&self) -> Option<&Bytes> {
         let admitted = self.result.as_ref().ok()?;

@@ -65,7 +65,7 @@ enum Case {
     Probes,
     /// CPU time of an apiserver without changes
     ApiserverIdle,
-    /// CPU time of an apiserver for one changed endpoint
+    /// CPU time of an apiserver for one changed endpoint, and for a new node of a peer
     ApiserverChange,
     /// Time from a change in one cluster to the BPF map in another
     Latency,
@@ -145,7 +145,9 @@ impl Args {
             Ok([
                 agent.measure_changes(&meter, pace(CHANGES), |change| Ok(size.changed_endpoint(change)))?,
                 agent.measure_changes(&meter, pace(RARE_CHANGES), records::new_service)?,
-                agent.measure_changes(&meter, pace(RARE_CHANGES), |change| size.new_node(change))?,
+                agent.measure_changes(&meter, pace(RARE_CHANGES), |change| {
+                    size.new_node(change, Layout::Cache)
+                })?,
             ])
         })?;
         let row = |index: usize, metric, goal| {
@@ -176,10 +178,12 @@ impl Args {
         let (ours, peer) = apiserver::change_times(&self.programs()?, earlier.as_deref(), self.sizes())?;
         let own = (ours.own_ms, peer.map(|peer| peer.own_ms));
         let copied = (ours.copied_ms, peer.map(|peer| peer.copied_ms));
+        let node = (ours.node_ms, peer.map(|peer| peer.node_ms));
         let row = |metric, times| self.options.row(metric, "ms", times, Goal::RatioAtMost(0.01));
         Ok(vec![
             row("change of an own endpoint: CPU of an apiserver", own),
             row("change of a peer's endpoint: CPU of an apiserver", copied),
+            self.options.row("new node of a peer: CPU of an apiserver", "ms", node, Goal::None),
         ])
     }
 

@@ -209,7 +209,7 @@ fn invalid_keys_are_counted_and_keys_of_other_kinds_are_not() {
 enum Step {
     Upsert(String, Bytes),
     Delete(String),
-    Narrow(bool),
+    Rules(AdmissionRules),
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -226,8 +226,25 @@ fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => record.clone().prop_map(|(key, value)| Step::Upsert(key, value)),
         2 => record.prop_map(|(key, _)| Step::Delete(key)),
-        1 => any::<bool>().prop_map(Step::Narrow),
+        2 => any_rules().prop_map(Step::Rules),
     ]
+}
+
+/// Other clusters get and lose addresses of nodes, hosts and pods.
+fn any_rules() -> impl Strategy<Value = AdmissionRules> {
+    let address =
+        || prop::sample::select(vec!["172.30.1.9", "172.30.2.1", "172.30.2.2", "10.2.1.1", "10.2.1.7"]);
+    let owner = prop::sample::select(vec!["lyon", "nice"]);
+    (address(), owner, address(), prop::bool::weighted(0.2)).prop_map(
+        |(of_paris, owner, owned, is_narrow)| {
+            let mut rules =
+                AdmissionRules { node_owners: owners(owner, owned), ..with_node_of_paris(of_paris) };
+            if is_narrow {
+                rules.pod_cidrs = vec!["10.2.1.0/29".parse().unwrap()];
+            }
+            rules
+        },
+    )
 }
 
 fn applied(copy: &mut BTreeMap<String, Vec<u8>>, writes: Vec<Write>) {
@@ -247,18 +264,18 @@ proptest! {
         garbage in prop::collection::vec(any::<u8>(), 0..4),
     ) {
         let mut mirror = mirror();
-        let mut copy = BTreeMap::new();
+        let (mut records, mut copy) = (BTreeMap::new(), BTreeMap::new());
         for step in steps {
             let writes = match step {
-                Step::Upsert(key, value) => mirror.upsert(&key, value),
-                Step::Delete(key) => mirror.delete(&key),
-                Step::Narrow(narrow) => {
-                    let mut rules = lyon();
-                    if narrow {
-                        rules.pod_cidrs = vec!["10.2.1.0/29".parse().unwrap()];
-                    }
-                    mirror.set_rules(rules)
+                Step::Upsert(key, value) => {
+                    records.insert(key.clone(), value.clone());
+                    mirror.upsert(&key, value)
                 }
+                Step::Delete(key) => {
+                    records.remove(&key);
+                    mirror.delete(&key)
+                }
+                Step::Rules(rules) => mirror.set_rules(rules),
             };
             applied(&mut copy, writes);
         }
@@ -266,6 +283,12 @@ proptest! {
             mirror.diff(copy.iter().map(|(key, value)| (key.as_str(), value.as_slice())))
         };
         prop_assert_eq!(full_sync(&mirror, &copy), []);
+        let mut new = Mirror::new(mirror.rules.clone());
+        for (key, value) in records {
+            new.upsert(&key, value);
+        }
+        prop_assert_eq!(full_sync(&new, &copy), []);
+        prop_assert_eq!(&new.hosts, &mirror.hosts);
         prop_assert_eq!(mirror.counts().admitted.values().sum::<usize>(), copy.len());
         // Start with an outdated record.
         let outdated = "cilium/cache/ip/v1/lyon/10.2.9.9".to_owned();

@@ -18,6 +18,8 @@ use crate::usage::{self, ChangeMeter};
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Changes of peers for each own pod, and the pause after each.
 const PEER_CHANGES: (usize, Duration) = (2, Duration::from_millis(2));
+/// New nodes, and the pause after each. An apiserver handles those of one second together.
+const NEW_NODES: (usize, Duration) = (20, Duration::from_secs(1));
 /// The earlier build reads all manifests for each change.
 const OWN_CHANGES_OF_EARLIER_BUILD: usize = 20;
 
@@ -28,6 +30,8 @@ pub(super) struct ChangeTimes {
     pub(super) own_ms: f64,
     /// Of a peer.
     pub(super) copied_ms: f64,
+    /// For a new node of a peer instead.
+    pub(super) node_ms: f64,
 }
 
 /// Returns the share of one processor that the apiserver uses during `time` without changes.
@@ -55,7 +59,11 @@ pub(super) fn change_times(
         let copied_ms = meter.measure(changes, || {
             (0..changes).try_for_each(|_| runtime.block_on(peers.change()).map(|()| sleep(pause)))
         })?;
-        anyhow::Ok(ChangeTimes { own_ms, copied_ms })
+        let (nodes, pause) = NEW_NODES;
+        let node_ms = meter.measure(nodes, || {
+            (0..nodes).try_for_each(|_| runtime.block_on(peers.add_node()).map(|()| sleep(pause)))
+        })?;
+        anyhow::Ok(ChangeTimes { own_ms, copied_ms, node_ms })
     };
     let ours = measure(&programs.apiserver(), Source::kubernetes(own)?, own.pods)?;
     let earlier =

@@ -28,6 +28,8 @@ pub(super) struct Peers {
     credentials: Credentials,
     /// Number of changes until now.
     changes: usize,
+    /// Likewise for nodes.
+    new_nodes: usize,
     _folder: TempDir,
 }
 
@@ -90,7 +92,7 @@ impl Peers {
             write(&mut client, records).await?;
             stores.push((number, store, client));
         }
-        Ok(Self { stores, size, credentials, changes: 0, _folder: folder })
+        Ok(Self { stores, size, credentials, changes: 0, new_nodes: 0, _folder: folder })
     }
 
     pub(super) fn access(&self) -> Vec<Access> {
@@ -112,6 +114,15 @@ impl Peers {
         let (number, _, client) = &mut self.stores[turn];
         let index = self.changes * 7 % self.size.endpoints;
         write(client, vec![self.size.endpoint(*number, index, self.changes, Layout::State)]).await.map(drop)
+    }
+
+    /// Adds a node. The peers take turns.
+    pub(super) async fn add_node(&mut self) -> Result<()> {
+        let node = self.size.new_node(self.new_nodes, Layout::State)?;
+        let turn = self.new_nodes % self.stores.len();
+        self.new_nodes += 1;
+        let (_, _, client) = &mut self.stores[turn];
+        write(client, vec![node]).await.map(drop)
     }
 }
 

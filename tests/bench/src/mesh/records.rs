@@ -106,11 +106,11 @@ impl Size {
         self.endpoint(self.cluster_of(change), change * 7 % self.endpoints, change + 1, Layout::Cache)
     }
 
-    /// The copy of a further node. The clusters take turns.
-    pub(super) fn new_node(self, change: usize) -> Result<Record> {
+    /// The record of a further node. The clusters take turns.
+    pub(super) fn new_node(self, change: usize, layout: Layout) -> Result<Record> {
         let node = usize::from(self.nodes) + 1 + change / usize::from(self.clusters);
         let number = self.cluster_of(change);
-        Ok(node_of(&origin_of(number, Layout::Cache), number, node.try_into()?))
+        Ok(node_of(&origin_of(number, layout), number, node.try_into()?))
     }
 
     fn cluster_of(self, change: usize) -> u8 {
