@@ -23,6 +23,7 @@ mod purge;
 mod renewal;
 pub mod shared_keys;
 mod shared_records;
+mod shared_view;
 pub mod state;
 mod watcher;
 
@@ -53,6 +54,7 @@ pub(crate) use self::pace::interval_for;
 use self::renewal::Renewal;
 use self::shared_keys::SharedKeys;
 use self::shared_records::RecordCopier;
+use self::shared_view::SharedWatcher;
 use self::state::{PeerState, Phase};
 use self::watcher::PeerWatcher;
 use crate::addresses::{Addresses, AddressesByCluster, ClusterCidrs};
@@ -338,11 +340,19 @@ impl PeerWatchers {
             Ok(client) => {
                 let pace =
                     Pace { peer_count: self.peer_count.subscribe(), start: self.start, peer_id: peer.id };
+                let (view, shared) = watch::channel(None);
+                let shared_watcher = SharedWatcher {
+                    peer: name.clone(),
+                    cluster: self.context.origin.keyspace.cluster.clone(),
+                    peer_store: client.clone(),
+                    view,
+                    pace: pace.clone(),
+                };
                 let renewal = Renewal {
                     cluster: self.context.origin.keyspace.cluster.clone(),
                     peer: name.clone(),
                     local_store: self.context.local_store.clone(),
-                    peer_store: client.clone(),
+                    shared: shared.clone(),
                     readers: self.context.records.readers.clone(),
                     keys: self.context.keys.clone(),
                     is_publisher: self.context.is_publisher.clone(),
@@ -356,10 +366,9 @@ impl PeerWatchers {
                 let copier = RecordCopier {
                     peer: name.clone(),
                     local_store: self.context.local_store.clone(),
-                    peer_store: client.clone(),
+                    shared: shared.clone(),
                     may_write: self.may_write.subscribe(),
                     state: state_sender.clone(),
-                    pace: pace.clone(),
                 };
                 let watcher = PeerWatcher {
                     name: name.clone(),
@@ -375,14 +384,21 @@ impl PeerWatchers {
                     peer: name.clone(),
                     cluster: renewal.cluster.clone(),
                     local_store: self.context.local_store.clone(),
-                    peer_store: renewal.peer_store.clone(),
+                    peers: self.context.records.peers.clone(),
+                    shared,
                     tls,
                     pace,
                     keys: self.context.keys.clone(),
                     is_publisher: self.context.is_publisher.clone(),
                 };
                 tokio::spawn(async {
-                    tokio::join!(watcher.run(), copier.run(), renewal.run(), endpoints.run());
+                    tokio::join!(
+                        watcher.run(),
+                        shared_watcher.run(),
+                        copier.run(),
+                        renewal.run(),
+                        endpoints.run()
+                    );
                 })
             }
             Err(error) => {

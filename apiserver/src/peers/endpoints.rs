@@ -4,7 +4,7 @@
 use std::time::SystemTime;
 
 use landbridge_daemon::chain;
-use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
+use landbridge_kvstore_client::{ClientError, ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord, Peer, StoreEndpoints};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -13,7 +13,9 @@ use tracing::{info, warn};
 use super::REQUEST_TIMEOUT;
 use super::pace::Pace;
 use super::shared_keys::{SharedKeys, SharedKeysError};
+use super::shared_view::SharedView;
 use crate::addresses::{comma_separated, url_host};
+use crate::store::RecordView;
 
 /// Known addresses stay in use while this number of them is valid.
 const ENOUGH: usize = 3;
@@ -26,7 +28,8 @@ pub(super) struct EndpointUpdater {
     /// This cluster.
     pub cluster: ClusterName,
     pub local_store: KvClient,
-    pub peer_store: KvClient,
+    pub peers: RecordView<ClusterName, Peer>,
+    pub shared: SharedView,
     /// For the store of the peer.
     pub tls: TlsFiles,
     pub pace: Pace,
@@ -37,8 +40,12 @@ pub(super) struct EndpointUpdater {
 
 impl EndpointUpdater {
     /// Runs until the future is dropped.
-    pub(super) async fn run(self) {
+    pub(super) async fn run(mut self) {
         loop {
+            // The watcher reports a store that does not respond.
+            if self.shared.wait_for(Option::is_some).await.is_err() {
+                return;
+            }
             let started = Instant::now();
             if *self.is_publisher.borrow()
                 && let Err(error) = self.update().await
@@ -51,17 +58,17 @@ impl EndpointUpdater {
 
     async fn update(&self) -> Result<(), SharedKeysError> {
         let key = StoreEndpoints::key().to_string();
-        // The watcher reports a store that does not respond.
-        let Ok(Some(published)) = self.peer_store.get(&key).await else { return Ok(()) };
-        let Ok(published) = StoreEndpoints::decode(&key, &published.value) else { return Ok(()) };
+        let published = self.shared.borrow().as_ref().and_then(|shared| shared.store_endpoints.clone());
+        let Some(Ok(published)) = published.map(|value| StoreEndpoints::decode(&key, &value)) else {
+            return Ok(());
+        };
         let StoreEndpoints { urls, ca_certificates, flow_relay } = published;
-        let key = Peer::key(&self.peer).to_string();
-        let Some(record) = self.local_store.get(&key).await? else { return Ok(()) };
-        let Ok(mut peer) = Peer::decode(&key, &record.value) else { return Ok(()) };
+        let known = self.peers.borrow().as_ref().and_then(|peers| peers.records.get(&self.peer).cloned());
+        let Some(known) = known else { return Ok(()) };
+        let mut peer = known.clone();
         if !ca_certificates.is_empty() {
             self.update_cas(&ca_certificates, &peer.endpoints).await?;
         }
-        let known = peer.clone();
         // While there are two, the peer could still be connected with the former one.
         if let [ca] = &self.keys.files.cas(&self.peer)?[..] {
             ca.pem().clone_into(&mut peer.ca_certificate);
@@ -74,6 +81,17 @@ impl EndpointUpdater {
         let flow_relay = flow_relay.filter(|relay| relay.readers.contains(&self.cluster));
         peer.flow_relays = usable(flow_relay.unwrap_or_default().urls);
         if peer != known {
+            self.replace(&known, &peer).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the record of the peer, unless somebody else has changed it meanwhile.
+    async fn replace(&self, known: &Peer, peer: &Peer) -> Result<(), ClientError> {
+        let key = Peer::key(&self.peer).to_string();
+        if let Some(record) = self.local_store.get(&key).await?
+            && Peer::decode(&key, &record.value).is_ok_and(|stored| stored == *known)
+        {
             self.local_store.replace(&key, peer.encode(), record.mod_revision).await?;
         }
         Ok(())

@@ -13,18 +13,21 @@
 
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use landbridge_daemon::chain;
-use landbridge_kvstore_client::{ClientError, KeyValue, KvClient};
+use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
     ClusterName, Grantee, LandbridgeKey, certificate_request_key, signed_certificate_key, used_ca_key,
 };
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
+use super::REQUEST_TIMEOUT;
 use super::key_files::KeyFilesError;
 use super::pace::{CHECK_INTERVAL, Pace};
 use super::shared_keys::{SharedKeys, SharedKeysError};
+use super::shared_view::{SharedRecords, SharedView};
 use crate::pki::{Certificate, RequestError};
 use crate::store::RecordView;
 use crate::users::User;
@@ -34,7 +37,7 @@ pub(super) struct Renewal {
     pub cluster: ClusterName,
     pub peer: ClusterName,
     pub local_store: KvClient,
-    pub peer_store: KvClient,
+    pub shared: SharedView,
     pub readers: RecordView<ClusterName, Grantee>,
     pub keys: SharedKeys,
     /// Whether this replica holds the publisher lock.
@@ -55,6 +58,8 @@ pub(super) struct Renewal {
 impl Renewal {
     /// Runs until the future is dropped.
     pub(super) async fn run(mut self) {
+        // Otherwise the first check would know nothing of the peer.
+        let _ = timeout(REQUEST_TIMEOUT, self.shared.wait_for(Option::is_some)).await;
         let mut next = Instant::now();
         let mut is_failing = false;
         loop {
@@ -106,7 +111,7 @@ impl Renewal {
             self.local_store.put(&key.to_string(), request, None).await?;
             info!(cluster = %self.peer, "requested a new client certificate for the peer's store");
         }
-        let Some(answer) = self.read_peer(&signed_certificate_key(&self.cluster)).await else {
+        let Some(answer) = self.read_peer(|shared| &shared.signed_certificate) else {
             return Ok(());
         };
         let user = User::Remote(self.cluster.clone()).common_name(&self.peer);
@@ -142,7 +147,7 @@ impl Renewal {
 
     /// Signs the certificate that the peer requests for the store of this cluster.
     async fn sign(&mut self, now: SystemTime) -> Result<(), RenewalError> {
-        let Some(request) = self.read_peer(&certificate_request_key(&self.cluster)).await else {
+        let Some(request) = self.read_peer(|shared| &shared.certificate_request) else {
             return Ok(());
         };
         let key = signed_certificate_key(&self.peer);
@@ -176,12 +181,14 @@ impl Renewal {
     }
 
     async fn read_own(&self, key: &LandbridgeKey, may_exist: bool) -> Result<Option<String>, ClientError> {
-        Ok(if may_exist { text(self.local_store.get(&key.to_string()).await?) } else { None })
+        let record = if may_exist { self.local_store.get(&key.to_string()).await? } else { None };
+        Ok(record.map(|record| text(&record.value)))
     }
 
     /// Reads a text of the peer. `None` if its store does not respond, which the watcher reports.
-    async fn read_peer(&self, key: &LandbridgeKey) -> Option<Option<String>> {
-        self.peer_store.get(&key.to_string()).await.ok().map(text)
+    #[expect(clippy::option_option, reason = "a record may be unknown, or known to be missing")]
+    fn read_peer(&self, record: impl Fn(&SharedRecords) -> &Option<Bytes>) -> Option<Option<String>> {
+        Some(record(self.shared.borrow().as_ref()?).as_deref().map(text))
     }
 
     async fn delete(&self, key: &LandbridgeKey, current: Option<&String>) -> Result<(), RenewalError> {
@@ -193,8 +200,8 @@ impl Renewal {
 }
 
 /// The value of a record. What is not UTF-8 becomes text that is neither a request nor a certificate.
-fn text(record: Option<KeyValue>) -> Option<String> {
-    record.map(|record| String::from_utf8_lossy(&record.value).into_owned())
+fn text(value: &[u8]) -> String {
+    String::from_utf8_lossy(value).into_owned()
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -10,22 +10,18 @@
 use std::time::Duration;
 
 use landbridge_daemon::chain;
-use landbridge_kvstore_client::{ClientError, FeedEvent, KvClient};
+use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{ClusterName, Drains, WantedLabels};
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 use tracing::warn;
 
 use super::admission::{admit_drains, admit_wanted_labels};
-use super::pace::Pace;
+use super::shared_view::SharedView;
 use super::state::PeerState;
 
-/// Pause after a failed write, and before a new attempt to read a peer with too many keys.
+/// Pause after a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Wanted labels are not urgent, so their watch is seldom asked for its progress.
-const LABELS_PROGRESS_INTERVAL: Duration = Duration::from_mins(2);
-/// The feed reads one key, and others that begin with its name.
-const MAX_KEYS: usize = 100;
 
 #[derive(Clone, Copy, Debug)]
 enum Record {
@@ -37,68 +33,45 @@ enum Record {
 pub(super) struct RecordCopier {
     pub peer: ClusterName,
     pub local_store: KvClient,
-    pub peer_store: KvClient,
+    pub shared: SharedView,
     /// Whether this replica writes the copies, because it holds the publisher lock.
     pub may_write: watch::Receiver<bool>,
     pub state: watch::Sender<PeerState>,
-    pub pace: Pace,
 }
 
 impl RecordCopier {
     /// Runs until the future is dropped.
     pub(super) async fn run(self) {
-        tokio::join!(self.keep_following(Record::Drains), self.keep_following(Record::WantedLabels));
+        tokio::join!(self.follow(Record::Drains), self.follow(Record::WantedLabels));
     }
 
-    async fn keep_following(&self, record: Record) {
-        loop {
-            self.follow(record).await;
-            sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    /// Copies changes until the feed ends.
     async fn follow(&self, kind: Record) {
-        let key = match kind {
-            Record::Drains => Drains::key().to_string(),
-            Record::WantedLabels => WantedLabels::key().to_string(),
-        };
-        let silence = match kind {
-            Record::Drains => self.pace.progress_interval(),
-            Record::WantedLabels => LABELS_PROGRESS_INTERVAL,
-        };
-        let mut feed = self.peer_store.quiet_feed(&key, MAX_KEYS, silence);
-        let mut may_write = self.may_write.clone();
-        let mut retries = interval(RETRY_INTERVAL);
-        retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut published, mut is_known, mut is_copied) = (None, false, false);
+        let (mut shared, mut may_write) = (self.shared.clone(), self.may_write.clone());
+        // The peer's record at the last copy.
+        let mut copied = None;
         loop {
-            tokio::select! {
-                event = feed.next() => match event {
-                    Some(FeedEvent::Upsert(record)) if record.key == key => {
-                        (published, is_copied) = (Some(record.value), false);
-                    }
-                    Some(FeedEvent::Delete { key: deleted, .. }) if deleted == key => {
-                        (published, is_copied) = (None, false);
-                    }
-                    Some(FeedEvent::Synced { .. }) => is_known = true,
-                    Some(_) => continue,
-                    None => return,
-                },
-                changed = may_write.changed() => {
-                    if changed.is_err() { return }
-                    is_copied = false;
+            let published = shared.borrow_and_update().as_ref().map(|shared| match kind {
+                Record::Drains => shared.drains.clone(),
+                Record::WantedLabels => shared.wanted_labels.clone(),
+            });
+            let is_writer = *may_write.borrow();
+            if let Some(published) =
+                published.filter(|published| is_writer && copied.as_ref() != Some(published))
+            {
+                if let Err(error) = self.copy(kind, published.as_deref()).await {
+                    warn!(cluster = %self.peer, record = ?kind, error = chain(&error), "cannot copy a record of a peer");
+                    // The write may have succeeded.
+                    copied = None;
+                    sleep(RETRY_INTERVAL).await;
+                    continue;
                 }
-                _ = retries.tick(), if !is_copied => {}
+                copied = Some(published);
             }
-            if is_known && !is_copied && *may_write.borrow_and_update() {
-                match self.copy(kind, published.as_deref()).await {
-                    Ok(()) => is_copied = true,
-                    Err(error) => {
-                        warn!(cluster = %self.peer, key, error = chain(&error), "cannot copy a record of a peer");
-                        retries.reset();
-                    }
-                }
+            tokio::select! {
+                Ok(()) = shared.changed() => {}
+                // Another replica may have written the copy meanwhile.
+                Ok(()) = may_write.changed() => copied = None,
+                else => return,
             }
         }
     }

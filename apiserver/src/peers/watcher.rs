@@ -168,7 +168,13 @@ impl PeerWatcher {
     /// Waits until the peer has published all records of each kind.
     async fn wait_for_canaries(&self) {
         let mut missing = self.canaries();
-        let open = || self.peer_store.feed_with_limit(synced_prefix(&self.name).as_str(), MAX_CANARIES);
+        let open = || {
+            self.peer_store.feed_with_limit(
+                synced_prefix(&self.name).as_str(),
+                MAX_CANARIES,
+                self.pace.progress_interval(),
+            )
+        };
         let mut feed = open();
         while !missing.is_empty() {
             let waiting_for = format!("its apiserver to publish all records: {} missing", missing.join(", "));
@@ -189,7 +195,8 @@ impl PeerWatcher {
     async fn copy_records(&self, config: &ClusterConfig) {
         let (mut rules, mut may_write) = (self.rules.clone(), self.may_write.clone());
         let mut records = PeerRecords::new(Mirror::new(rules.borrow_and_update().clone()), config);
-        let mut feed = self.peer_store.quiet_feed(STATE_PREFIX, MAX_RECORDS, self.pace.progress_interval());
+        let mut feed =
+            self.peer_store.feed_with_limit(STATE_PREFIX, MAX_RECORDS, self.pace.progress_interval());
         let mut ticks = interval(RETRY_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut config_read, started) = (Instant::now(), Instant::now());

@@ -332,13 +332,10 @@ impl KvClient {
 
     /// Like [`KvClient::feed`], for a store that is not trusted: with more than `max_keys` keys, the feed ends with
     /// [`FeedEvent::TooManyKeys`](crate::FeedEvent::TooManyKeys). It needs memory for each key.
-    pub fn feed_with_limit(&self, prefix: &str, max_keys: usize) -> Feed {
-        feed::start(self.clone(), prefix, feed::SILENCE, max_keys)
-    }
-
-    /// Like [`KvClient::feed_with_limit`], but it asks for progress only after `silence` without events. So it sends fewer
-    /// requests, and notices a stalled watch later. A broken connection is noticed as soon as with other feeds.
-    pub fn quiet_feed(&self, prefix: &str, max_keys: usize, silence: Duration) -> Feed {
+    ///
+    /// It asks for progress after `silence` without events. With a longer one, it sends fewer requests, and notices a stalled
+    /// watch later. A broken connection is noticed as soon as with other feeds.
+    pub fn feed_with_limit(&self, prefix: &str, max_keys: usize, silence: Duration) -> Feed {
         feed::start(self.clone(), prefix, silence, max_keys)
     }
 

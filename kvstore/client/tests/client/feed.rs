@@ -250,12 +250,12 @@ async fn feed_with_a_limit_ends_beyond_it(kind: Kind) {
     let store = Store::start(kind).await;
     let client = store.client();
     fill(&client, 0..20).await;
-    let mut feed = client.feed_with_limit("k/", 20);
+    let mut feed = client.feed_with_limit("k/", 20, Duration::from_secs(15));
     while !matches!(feed.next().await.unwrap(), FeedEvent::Synced { .. }) {}
     client.put("k/last", "", None).await.unwrap();
     let event = feed.next().await.unwrap();
     assert!(matches!(event, FeedEvent::TooManyKeys { limit: 20 }), "{event:?}");
     assert!(feed.next().await.is_none());
-    let event = client.feed_with_limit("k/", 20).next().await.unwrap();
+    let event = client.feed_with_limit("k/", 20, Duration::from_secs(15)).next().await.unwrap();
     assert!(matches!(event, FeedEvent::TooManyKeys { .. }), "{event:?}");
 }
