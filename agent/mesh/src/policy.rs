@@ -28,6 +28,7 @@ mod named_ports;
 mod nearest_rule;
 mod peer_addresses;
 mod port_range;
+mod receiver_rules;
 mod resolution;
 mod rule_sets;
 mod selector;
@@ -40,7 +41,7 @@ use std::sync::Arc;
 
 use landbridge_bpf_maps::{KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict};
 use landbridge_kvstore_schema::{
-    ClusterName, IpPrefix, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
+    ClusterName, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
     PolicyRule, RecordError, Selector,
 };
 
@@ -62,6 +63,10 @@ pub(crate) use rule_sets::hash;
 use rule_sets::{RuleSet, RuleSets};
 use selector_cache::SelectorCache;
 
+/// Addresses of another cluster that one selector or port name may need. Each has entries in the maps, which a peer must not
+/// fill.
+const MAX_ADDRESSES: usize = 4096;
+
 /// All policies of this cluster, and their rule sets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policies {
@@ -77,6 +82,8 @@ pub(crate) struct Policies {
     /// Cache: rules with the present identities of their selectors. Filled when a pod needs them. `None` if the
     /// map has fewer entries than the policy has rules.
     resolved: BTreeMap<NamespacedName, BTreeMap<BTreeSet<NamedPort>, Option<Arc<ResolvedPolicy>>>>,
+    /// The [`PolicyContext::pod_families`] of the rules in `resolved`.
+    pod_families: [bool; 2],
     /// The selectors of the rules in `resolved`.
     selectors: SelectorCache,
     /// The selectors in `by_address`, with their conditions on identities alone.
@@ -285,16 +292,23 @@ impl Policies {
         let applying: Vec<_> = applying.collect();
         self.selectors.retain(&applying.iter().flat_map(|(_, policy)| selectors_of(policy)).collect());
         let has_other_receivers = self.receivers.update(applying.iter().map(|(_, policy)| *policy), context);
-        let cidrs = |policy| -> BTreeSet<IpPrefix> {
-            cidr_identities::ranges(policy).chain(self.receivers.addresses(policy)).collect()
-        };
-        let mut cidrs: Vec<_> = applying.into_iter().map(|(name, policy)| (name, cidrs(policy))).collect();
+        let has_other_families =
+            std::mem::replace(&mut self.pod_families, context.pod_families) != context.pod_families;
+        let cidrs = applying.into_iter().map(|(name, policy)| {
+            let (addresses, problem) = context.receiver_addresses(name, policy, &self.receivers);
+            self.peer_problems.extend(problem);
+            (name, cidr_identities::ranges(policy).chain(addresses).collect::<BTreeSet<_>>())
+        });
+        let mut cidrs: Vec<_> = cidrs.collect();
         let without_room = cidr_identities::without_room(&cidrs, context.limits.policy_cidrs());
         let map = FullMap { name: "cidrs", size: context.limits.cidrs };
         self.without_room = without_room.into_iter().map(|name| (name, map)).collect();
         cidrs.retain(|(name, _)| !self.without_room.contains_key(*name));
         let wanted = cidrs.into_iter().flat_map(|(_, cidrs)| cidrs).collect();
-        if self.cidr_identities.assign(wanted, !context.is_complete) || has_other_receivers {
+        if self.cidr_identities.assign(wanted, !context.is_complete)
+            || has_other_receivers
+            || has_other_families
+        {
             self.resolved.clear();
         }
         self.active = subjects

@@ -105,7 +105,7 @@ impl CidrIdentities {
         around.max_by_key(|range| range.len()).copied()
     }
 
-    /// The contents of the `IP_BLOCKS` map: all CIDRs, for rules that apply to pods and nodes, too. It has entries for `nodes`.
+    /// The contents of the `IP_BLOCKS` map: all CIDRs, for rules that apply to pods and nodes, too. It also has router addresses of `nodes`.
     pub(crate) fn blocks<'a>(
         &self,
         nodes: impl Iterator<Item = (NodeNumber, &'a MeshNode)>,

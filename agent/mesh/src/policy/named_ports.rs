@@ -8,14 +8,16 @@
 //! So rules match exactly the port that the destination has under this name. A name that no pod has matches
 //! nothing, and neither does a name on nodes or outside of the mesh.
 //!
+//! If a rule needs too many addresses of another cluster, it allows none of them, or denies all ports of their identities.
+//!
 //! Other clusters publish the names with the addresses of their pods. Cilium does so only if its agents write to the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    ClusterName, IpOrPrefix, IpPrefix, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy,
-    PolicyPeer, PortName, Protocol, Selector,
+    ClusterName, IpOrPrefix, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
+    PortName, Protocol, Selector,
 };
 
 use super::PolicyContext;
@@ -60,7 +62,8 @@ pub(super) enum Ports {
 impl Receivers {
     /// Finds the ports with the names in egress rules of `policies`, and returns whether they have changed.
     ///
-    /// It looks at the pods of all clusters only for a new name.
+    /// It looks at the pods of all clusters for a new name. Otherwise only at [noted](Self::note_cluster) clusters, and at those
+    /// with ports by address.
     pub(super) fn update<'a>(
         &mut self,
         policies: impl Iterator<Item = &'a Policy>,
@@ -104,22 +107,6 @@ impl Receivers {
         name: &str,
     ) -> impl Iterator<Item = (&NumericIdentity, &Ports)> + use<'_> {
         self.clusters.get(cluster).and_then(|ports| ports.by_name.get(name)).into_iter().flatten()
-    }
-
-    /// The addresses that need a CIDR identity for the egress rules of a policy.
-    pub(super) fn addresses(&self, policy: &Policy) -> Vec<IpPrefix> {
-        let rules = policy.egress.iter().flatten();
-        let names: BTreeSet<&str> =
-            rules.flat_map(|rule| &rule.port_names).map(|port| port.name.as_str()).collect();
-        let by_identity = names.into_iter().flat_map(|name| {
-            let clusters = self.clusters.values().filter(|ports| ports.has_addresses);
-            clusters.filter_map(move |ports| ports.by_name.get(name))
-        });
-        let by_address = by_identity.flat_map(BTreeMap::values).filter_map(|ports| match ports {
-            Ports::Same(_) => None,
-            Ports::ByAddress(addresses) => Some(addresses.keys()),
-        });
-        by_address.flatten().map(|address| IpPrefix::host(*address)).collect()
     }
 
     /// Whether a pod changes nothing, because its identity is known to have these ports.

@@ -15,13 +15,10 @@ use landbridge_kvstore_schema::{
 };
 
 use super::selector_cache::SelectorCache;
-use super::{PolicyContext, selector};
+use super::{MAX_ADDRESSES, PolicyContext, selector};
 use crate::Problem;
 use crate::ipcache::is_single;
 use crate::records::IpOwner;
-
-/// Addresses of another cluster that one selector may select. Each needs entries in the maps, which a peer must not fill.
-const MAX_ADDRESSES: usize = 4096;
 
 /// Whether the policy has such peers.
 pub(super) fn are_needed(policy: &Policy) -> bool {

@@ -1,16 +1,14 @@
 //! Resolves the rules of a policy: peers to identities, and ports to prefixes.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict, identity};
 use landbridge_kvstore_schema::{
-    Entity, IcmpType, IpPrefix, Labels, NamedPort, NumericIdentity, Policy, PolicyPeer, PolicyPort,
-    PolicyRule, Protocol, Selector,
+    Entity, IcmpType, NamedPort, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
 };
 
 use super::cidr_identities::{CidrIdentities, block_identity};
-use super::named_ports::{self, Ports, Receivers};
+use super::named_ports::{self, Receivers};
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
 use super::{PolicyContext, ResolvedPolicy, port_range, selector};
@@ -39,7 +37,7 @@ impl PolicyContext<'_> {
             resolved.ingress = Some(self.resolve_rules(rules, &mut peers, named, receivers)?);
         }
         if let Some(rules) = &policy.egress {
-            let receivers = |rule: &PolicyRule| self.receivers(rule, receivers, cidr_identities);
+            let receivers = |rule: &PolicyRule| self.receiver_rules(rule, receivers, cidr_identities);
             resolved.egress = Some(self.resolve_rules(rules, &mut peers, |_| Vec::new(), receivers)?);
         }
         Some(resolved)
@@ -75,42 +73,6 @@ impl PolicyContext<'_> {
             }
         }
         Some(rule_set)
-    }
-
-    /// Returns rules for the ports that pods have under the names in an egress rule.
-    fn receivers(
-        &self,
-        rule: &PolicyRule,
-        receivers: &Receivers,
-        cidr_identities: &CidrIdentities,
-    ) -> Vec<PolicyKey> {
-        let mut found = Vec::new();
-        let mut add = |peer: u32, ports: &BTreeSet<NamedPort>| {
-            let ports = named_ports::named(&rule.port_names, ports).flat_map(named_port);
-            found.extend(ports.map(|key| PolicyKey { peer, kind: PeerKind::Identity as u8, ..key }));
-        };
-        let names: BTreeSet<&str> = rule.port_names.iter().map(|port| port.name.as_str()).collect();
-        for (cluster, records) in self.all_records() {
-            for (identity, ports) in names.iter().flat_map(|name| receivers.with_name(cluster, name)) {
-                let Some(labels) = records.identities().get(identity) else { continue };
-                match ports {
-                    Ports::Same(ports) if self.is_peer(rule, *identity, labels, None) => {
-                        add(identity.0, ports)
-                    }
-                    Ports::Same(_) => {}
-                    Ports::ByAddress(addresses) => {
-                        for (address, ports) in addresses {
-                            let cidr = cidr_identities.get(IpPrefix::host(*address));
-                            let is_peer = self.is_peer(rule, *identity, labels, Some(*address));
-                            if let Some(cidr) = cidr.filter(|_| is_peer) {
-                                add(block_identity(cidr), ports);
-                            }
-                        }
-                    }
-                }
-            }
-        }
-        found
     }
 
     fn peers(
@@ -198,29 +160,6 @@ impl PolicyContext<'_> {
             Entity::RemoteNode => vec![(PeerKind::Identity, identity::REMOTE_NODE)],
         }
     }
-
-    /// Whether a rule applies to a pod. `address` is `None` if it makes no difference.
-    fn is_peer(
-        &self,
-        rule: &PolicyRule,
-        identity: NumericIdentity,
-        labels: &Labels,
-        address: Option<IpAddr>,
-    ) -> bool {
-        let Some(peers) = rule.own_peers() else { return true };
-        peers.iter().any(|peer| match peer {
-            PolicyPeer::Pods(selector) => selector.selects(labels),
-            PolicyPeer::Entity(Entity::All | Entity::ClusterMesh) => true,
-            PolicyPeer::Entity(Entity::Cluster) => self.local.id.owns(identity),
-            PolicyPeer::Entity(Entity::World | Entity::Host | Entity::RemoteNode) => false,
-            PolicyPeer::Addresses { range, except, mesh } => {
-                let is_within = |address| {
-                    range.contains(address) && !except.iter().any(|except| except.contains(address))
-                };
-                *mesh && address.is_some_and(is_within)
-            }
-        })
-    }
 }
 
 /// Returns the rule key of an ICMP type, likewise without a peer.
@@ -231,7 +170,7 @@ fn icmp(icmp: IcmpType) -> PolicyKey {
 }
 
 /// Returns the rule keys of a single port, likewise without a peer.
-fn named_port(port: &NamedPort) -> Vec<PolicyKey> {
+pub(super) fn named_port(port: &NamedPort) -> Vec<PolicyKey> {
     ports(Some(&[PolicyPort { protocol: port.protocol, port: Some(port.port), end_port: None }]))
 }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
-    IpIdentityPair, IpOrPrefix, LabelExpression, LabelOperator, LandbridgeRecord, LocalPod, NamedPort,
-    NumericIdentity, Policy, PolicyPeer, PolicyRule, PortName, Protocol, RateLimits, Selector,
+    Entity, IpIdentityPair, IpOrPrefix, LabelExpression, LabelOperator, LandbridgeRecord, LocalPod,
+    NamedPort, NumericIdentity, Policy, PolicyPeer, PolicyRule, PortName, Protocol, RateLimits, Selector,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -13,7 +13,7 @@ use proptest::sample::select;
 
 use super::fixture::*;
 use super::policy::map_allows_at;
-use crate::{MapContents, Mesh};
+use crate::{MapContents, MapLimits, Mesh, Problem};
 
 /// Address, node and cluster of each pod. The first two are on this node.
 const PODS: [(&str, &str, &str); 6] = [
@@ -140,6 +140,42 @@ fn a_peer_has_named_ports_at_its_own_addresses_only() {
         map_allows_at(&content, set, (identity(cluster, 0), ip(address)), 6, port)
     };
     assert!(is_open(4, 80) && !is_open(4, 22) && !is_open(2, 22) && !is_open(2, 80));
+}
+
+/// Otherwise, a connected cluster could fill the maps, which blocks all pods with such a policy.
+#[test]
+fn a_peer_with_many_ports_by_address_affects_only_rules_for_its_pods() {
+    let to_http = |peers, deny| PolicyRule {
+        peers,
+        deny,
+        ports: Some(Vec::new()),
+        port_names: vec![PortName { protocol: Protocol::Tcp, name: "http".to_owned() }],
+        ..PolicyRule::default()
+    };
+    let pods = [(0, None), (0, None), (1, Some(80)), (1, Some(80)), (0, Some(8080))];
+    let mut mesh = mesh_of(&pods, &[]).with_limits(MapLimits { cidrs: 4096, ..MapLimits::NONE });
+    let (key, value) = records(5, (0, Some(80))).remove(0);
+    let value = String::from_utf8(value).unwrap();
+    for number in 0..4096 {
+        let replace =
+            |text: &str| text.replace("10.2.1.11", &format!("10.2.{}.{}", 16 + number / 256, number % 256));
+        put(&mut mesh, &(replace(&key), replace(&value).into_bytes())).unwrap();
+    }
+    // Whether port 80 is open in this cluster and in the other one, and whether there is a problem.
+    let mut result_of = |rules| {
+        put(&mut mesh, &policy("shop/p", &Policy { egress: Some(rules), ..Policy::default() })).unwrap();
+        let content = mesh.desired();
+        let set = content.endpoints[&address("10.1.1.10")].egress;
+        let peers = [(identity("a", 1), ip("10.1.2.10")), (identity("b", 0), ip("10.2.16.1"))];
+        let has_problem = matches!(mesh.problems()[..], [Problem::TooManyReceivers { .. }]);
+        (peers.map(|peer| map_allows_at(&content, set, peer, 6, 80)), has_problem)
+    };
+    assert_eq!(
+        result_of(vec![to_http(Some(vec![PolicyPeer::Entity(Entity::Cluster)]), false)]),
+        ([true, false], false)
+    );
+    assert_eq!(result_of(vec![to_http(None, false)]), ([true, false], true));
+    assert_eq!(result_of(vec![PolicyRule::default(), to_http(None, true)]), ([false, false], true));
 }
 
 proptest! {

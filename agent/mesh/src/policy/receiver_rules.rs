@@ -1,0 +1,147 @@
+//! Converts egress rules with [port names](super::named_ports) to rules for the pods that have these ports.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use landbridge_bpf_maps::{PeerKind, PolicyKey};
+use landbridge_kvstore_schema::{
+    ClusterName, Entity, IpPrefix, Labels, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
+    PolicyRule,
+};
+
+use super::cidr_identities::{CidrIdentities, block_identity};
+use super::named_ports::{self, Ports, Receivers};
+use super::resolution::named_port;
+use super::{MAX_ADDRESSES, PolicyContext};
+use crate::Problem;
+use crate::records::Records;
+
+/// A pod that a rule has to name by its address.
+struct Receiver<'a> {
+    address: IpAddr,
+    identity: NumericIdentity,
+    ports: &'a BTreeSet<NamedPort>,
+}
+
+impl PolicyContext<'_> {
+    /// Returns rules for the ports that pods have under the names in an egress rule.
+    pub(super) fn receiver_rules(
+        &self,
+        rule: &PolicyRule,
+        receivers: &Receivers,
+        cidr_identities: &CidrIdentities,
+    ) -> Vec<PolicyKey> {
+        if rule.port_names.is_empty() {
+            return Vec::new();
+        }
+        let to = |peer: u32, ports: PolicyKey| PolicyKey { peer, kind: PeerKind::Identity as u8, ..ports };
+        let keys_of = |ports| named_ports::named(&rule.port_names, ports).flat_map(named_port);
+        let mut found = Vec::new();
+        for (cluster, records) in self.all_records() {
+            for (identity, labels, ports) in with_names_of(rule, cluster, records, receivers) {
+                if let Ports::Same(ports) = ports
+                    && self.is_peer(rule, identity, labels, None)
+                {
+                    found.extend(keys_of(ports).map(|key| to(identity.0, key)));
+                }
+            }
+            let by_address = self.by_address(rule, cluster, records, receivers);
+            if self.allows_so_many(cluster, &by_address) {
+                for Receiver { address, ports, .. } in by_address {
+                    let Some(cidr) = cidr_identities.get(IpPrefix::host(address)) else { continue };
+                    found.extend(keys_of(ports).map(|key| to(block_identity(cidr), key)));
+                }
+            } else if rule.deny {
+                let identities: BTreeSet<_> = by_address.iter().map(|receiver| receiver.identity).collect();
+                found.extend(identities.into_iter().map(|identity| to(identity.0, PolicyKey::default())));
+            }
+        }
+        found
+    }
+
+    /// Returns the addresses that need a CIDR identity for the egress rules of a policy, and the first problem.
+    pub(super) fn receiver_addresses(
+        &self,
+        name: &NamespacedName,
+        policy: &Policy,
+        receivers: &Receivers,
+    ) -> (Vec<IpPrefix>, Option<Problem>) {
+        let (mut addresses, mut problem) = (Vec::new(), None);
+        for rule in policy.egress.iter().flatten().filter(|rule| !rule.port_names.is_empty()) {
+            for (cluster, records) in self.all_records() {
+                let by_address = self.by_address(rule, cluster, records, receivers);
+                if self.allows_so_many(cluster, &by_address) {
+                    addresses.extend(by_address.iter().map(|receiver| IpPrefix::host(receiver.address)));
+                } else {
+                    let (policy, cluster) = (name.clone(), cluster.clone());
+                    problem.get_or_insert(Problem::TooManyReceivers {
+                        policy,
+                        cluster,
+                        limit: MAX_ADDRESSES,
+                    });
+                }
+            }
+        }
+        (addresses, problem)
+    }
+
+    /// The pods of a cluster that a rule applies to, and that their identities do not tell apart.
+    fn by_address<'r>(
+        &self,
+        rule: &PolicyRule,
+        cluster: &ClusterName,
+        records: &'r Records,
+        receivers: &'r Receivers,
+    ) -> Vec<Receiver<'r>> {
+        let mut found = Vec::new();
+        if receivers.has_addresses(cluster) {
+            for (identity, labels, ports) in with_names_of(rule, cluster, records, receivers) {
+                let Ports::ByAddress(addresses) = ports else { continue };
+                let peers = addresses
+                    .iter()
+                    .filter(|(address, _)| self.is_peer(rule, identity, labels, Some(**address)));
+                found.extend(peers.map(|(address, ports)| Receiver { address: *address, identity, ports }));
+            }
+        }
+        found
+    }
+
+    fn allows_so_many(&self, cluster: &ClusterName, receivers: &[Receiver<'_>]) -> bool {
+        *cluster == self.local.cluster || receivers.len() <= MAX_ADDRESSES
+    }
+
+    /// Whether a rule applies to a pod. `address` is `None` if it makes no difference.
+    fn is_peer(
+        &self,
+        rule: &PolicyRule,
+        identity: NumericIdentity,
+        labels: &Labels,
+        address: Option<IpAddr>,
+    ) -> bool {
+        let Some(peers) = rule.own_peers() else { return true };
+        peers.iter().any(|peer| match peer {
+            PolicyPeer::Pods(selector) => selector.selects(labels),
+            PolicyPeer::Entity(Entity::All | Entity::ClusterMesh) => true,
+            PolicyPeer::Entity(Entity::Cluster) => self.local.id.owns(identity),
+            PolicyPeer::Entity(Entity::World | Entity::Host | Entity::RemoteNode) => false,
+            PolicyPeer::Addresses { range, except, mesh } => {
+                let is_within = |address| {
+                    range.contains(address) && !except.iter().any(|except| except.contains(address))
+                };
+                *mesh && address.is_some_and(is_within)
+            }
+        })
+    }
+}
+
+/// The known identities of a cluster whose pods have a port with one of the names in a rule.
+fn with_names_of<'r>(
+    rule: &PolicyRule,
+    cluster: &ClusterName,
+    records: &'r Records,
+    receivers: &'r Receivers,
+) -> impl Iterator<Item = (NumericIdentity, &'r Labels, &'r Ports)> {
+    let names: BTreeSet<&str> = rule.port_names.iter().map(|port| port.name.as_str()).collect();
+    let ports = names.into_iter().flat_map(move |name| receivers.with_name(cluster, name));
+    ports.filter_map(|(identity, ports)| Some((*identity, records.identities().get(identity)?, ports)))
+}
