@@ -215,7 +215,8 @@ impl DatapathWriter {
         may_be_gone: impl Fn(&IpPrefix, &Route) -> bool,
     ) {
         self.refused_routes.retain(|prefix, route| {
-            desired.contains_key(prefix) || self.routes.contains_key(prefix) || !may_be_gone(prefix, route)
+            let is_planned = desired.contains_key(prefix) || may_be_gone(prefix, route);
+            !is_planned || desired.get(prefix) != self.routes.get(prefix)
         });
         for change in routes::plan(desired, &self.routes, may_be_gone) {
             let (prefix, route) = change.route();

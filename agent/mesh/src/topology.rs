@@ -163,8 +163,9 @@ pub(crate) struct Topology {
     nodes: BTreeMap<ClusterName, BTreeMap<ObjectName, Arc<MeshNode>>>,
     /// Pod CIDRs and underlay addresses, with their node.
     ranges: Ranges<Arc<MeshNode>>,
-    /// The other nodes, with the addresses that they claim.
-    ignored: BTreeMap<NodeRef, Vec<Range>>,
+    /// Nodes that are not accepted, and the addresses that they claim.
+    ignored: BTreeSet<NodeRef>,
+    ignored_claims: Ranges<()>,
     problems: Vec<Problem>,
 }
 
@@ -193,34 +194,39 @@ impl Topology {
             prefers_ipv6,
             nodes: BTreeMap::new(),
             ranges: Ranges::default(),
-            ignored: BTreeMap::new(),
+            ignored: BTreeSet::new(),
+            ignored_claims: Ranges::default(),
             problems: Vec::new(),
         };
+        let mut ignored_claims = Vec::new();
         for (cluster, cluster_id, record) in nodes {
             let name = || NodeRef { cluster: cluster.clone(), node: record.name.clone() };
             let Some(node) = MeshNode::new(cluster, cluster_id, record) else {
-                topology.ignored.insert(name(), Vec::new());
+                topology.ignored.insert(name());
                 topology.problems.push(Problem::NodeWithoutAddress { node: name() });
                 continue;
             };
             if let Some((address, owner)) = topology.taken_claim(&node) {
-                topology.ignored.insert(name(), node.ranges().collect());
+                topology.ignored.insert(name());
+                ignored_claims.extend(node.ranges());
                 topology.problems.push(Problem::NodeClaim { node: name(), address, owner });
             } else {
                 topology.insert(node);
             }
         }
+        topology.ignored_claims = largest_first(ignored_claims).collect();
         topology
     }
 
     /// Replaces single nodes by their present records, which are `None` for nodes that are gone.
     ///
-    /// Returns `None` if the precedence of nodes matters, because one is ignored or two claim an address. The topology
-    /// has to be [built again](Self::new) then, and all other nodes are as before.
+    /// Returns `None` if the precedence of nodes matters, because one of these is ignored before or after the change, or
+    /// has an address that an ignored one claims. The topology has to be [built again](Self::new) then. All other nodes are
+    /// as before.
     pub(crate) fn replace_nodes(&mut self, records: &[(&NodeRef, Option<(ClusterId, &Node)>)]) -> Option<()> {
         // A node may get the addresses of another one that has changed.
         for (name, _) in records {
-            if self.ignored.contains_key(name) {
+            if self.ignored.contains(name) {
                 return None;
             }
             if self.remove(name).is_some_and(|node| self.is_contested(&node)) {
@@ -247,7 +253,7 @@ impl Topology {
         services: impl Iterator<Item = IpAddr>,
     ) -> Option<()> {
         let mut ranges = changed.iter().copied().map(Range::prefix);
-        if ranges.any(|range| self.ranges.overlaps(range) || self.has_ignored_claim(range)) {
+        if ranges.any(|range| self.ranges.overlaps(range) || self.ignored_claims.overlaps(range)) {
             return None;
         }
         if !changed.is_empty() {
@@ -257,11 +263,7 @@ impl Topology {
     }
 
     fn is_contested(&self, node: &MeshNode) -> bool {
-        node.ranges().any(|range| self.has_ignored_claim(range))
-    }
-
-    fn has_ignored_claim(&self, range: Range) -> bool {
-        self.ignored.values().flatten().any(|claim| claim.overlaps(range))
+        node.ranges().any(|range| self.ignored_claims.overlaps(range))
     }
 
     /// The first claim of a new node that it cannot have, with the owner.
@@ -277,10 +279,8 @@ impl Topology {
             node.underlay = node.internal.iter().copied().find(IpAddr::is_ipv6).unwrap_or(node.underlay);
         }
         let node = Arc::new(node);
-        // A record may have an address twice, or one range within another. The larger one has to stay.
-        let mut ranges: Vec<Range> = node.ranges().collect();
-        ranges.sort_unstable_by_key(|range| Reverse(range.span()));
-        for range in ranges {
+        // A record may have an address twice, or one range within another.
+        for range in largest_first(node.ranges().collect()) {
             self.ranges.insert_if_free(range, Arc::clone(&node));
         }
         self.nodes.entry(node.name.cluster.clone()).or_default().insert(node.name.node.clone(), node);
@@ -288,6 +288,7 @@ impl Topology {
 
     fn remove(&mut self, name: &NodeRef) -> Option<Arc<MeshNode>> {
         let node = self.nodes.get_mut(&name.cluster)?.remove(&name.node)?;
+        // No other node has an address in these ranges, also in those that were not inserted.
         for range in node.ranges() {
             self.ranges.remove(range);
         }
@@ -363,4 +364,10 @@ impl Topology {
         }
         self.nodes_in(range).next().map_or(Claim::Free, Claim::Own)
     }
+}
+
+/// Sorts the ranges of prefixes, so that [`Ranges`] leaves out only those within others.
+fn largest_first(mut ranges: Vec<Range>) -> impl Iterator<Item = Range> {
+    ranges.sort_unstable_by_key(|range| Reverse(range.span()));
+    ranges.into_iter()
 }

@@ -132,7 +132,7 @@ impl Mesh {
         }
     }
 
-    /// Whether policy rules depend on a record in another way than by a selector of identities.
+    /// Whether policy rules depend on a record. [`Mesh::note_rules`] checks their selectors itself.
     pub(super) fn is_in_rules(&self, cluster: &ClusterName, name: &RecordName) -> bool {
         match name {
             RecordName::Service(service) => self.policies.refer_to(service),

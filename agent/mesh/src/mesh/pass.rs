@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The results are the same as those of [`Mesh::desired`]. Only the problems may be older, and the rule for a named port may
-//! stay after the last pod of its identity is gone.
+//! stay after the last pod of its identity is gone, until the identity is deleted or other ports of its cluster change.
 
 mod cidrs;
 mod moved_addresses;

@@ -93,6 +93,13 @@ fn nested_node() -> Record {
     node_record("c", &Node { addresses: vec![internal], ipv4_pod_cidrs, ..bare_node("c4") })
 }
 
+fn dual_stack_node(cluster: &str, name: &str, number: u8) -> Record {
+    let internal = |text: String| NodeAddress { address_type: AddressType::InternalIp, ip: ip(&text) };
+    let addresses = [format!("172.30.9.{number}"), format!("fd30::{number}")].map(internal).into();
+    let ipv6_pod_cidrs = vec![format!("fd10:{number}::/48").parse().unwrap()];
+    node_record(cluster, &Node { addresses, ipv6_pod_cidrs, ..bare_node(name) })
+}
+
 /// Records that depend on each other. Each list has the possible values of one key.
 static RELATED: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
     let services = |name| {
@@ -130,13 +137,18 @@ static RELATED: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
         ["172.30.1.3", "172.30.1.1"].map(|host| ip_record("a", "10.80.0.1", host, identity("a", 1))).into(),
         vec![pod("shop/web", identity("a", 2)), pod_with_host_port("shop/web")],
         // Around nodes, around their pods, within those, and a router address.
-        ["172.30.2.0/24", "10.2.0.0/16", "10.2.4.0/25", "10.2.4.1/32", "10.2.1.1/32"].map(allow_cidr).into(),
+        ["172.30.2.0/24", "10.2.0.0/16", "10.2.4.0/25", "10.2.4.1/32", "10.2.1.1/32", "fd30::/64", "::/0"]
+            .map(allow_cidr)
+            .into(),
         vec![
             node("c", "c4", "172.30.3.4", "10.2.5.0/24"),
             node("c", "c4", "172.30.2.4", "10.3.4.0/24"),
             nested_node(),
         ],
         vec![node("c", "c5", "172.30.3.5", "10.3.5.0/24"), node_record("c", &bare_node("c5"))],
+        vec![dual_stack_node("b", "b6", 6), dual_stack_node("b", "b6", 7)],
+        vec![dual_stack_node("c", "c7", 7)],
+        vec![ip_record("b", "fd10:6::9", "fd30::6", identity("b", 1))],
         vec![identity_record("c", 1, &[("app", "db")]), identity_record("c", 1, &[])],
         // Rules that depend on identities, pods and backends.
         vec![allow_pods(&["app"]), allow_pods(&["app", INDEX]), allow_service("one")],

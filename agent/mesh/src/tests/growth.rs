@@ -70,7 +70,9 @@ fn allocated_bytes(size: u8) -> Vec<(&'static str, u64)> {
             writes = mesh.pass(&actual).writes;
         });
         assert!(!writes.is_empty(), "{name}");
-        writes.iter().for_each(|write| actual.apply(write));
+        for write in &writes {
+            actual.apply(write);
+        }
         found.push((name, allocations.bytes_total));
     };
     let b3 = node("b", "b3", "172.30.2.3", "10.2.3.0/24");

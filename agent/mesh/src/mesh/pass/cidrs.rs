@@ -23,8 +23,8 @@ impl Mesh {
         (cidrs, self.policies.cidr_identities.blocks(nodes.into_iter()))
     }
 
-    /// Adds a part of both maps to the difference: the entries of changed nodes, all that are not those of a node, and the nodes
-    /// that these depend on. `before` are the CIDRs of policies at the last pass.
+    /// Adds a part of both maps to the difference. It leaves out the entries of nodes that neither have changed nor overlap a
+    /// CIDR that matters. `before` are the CIDRs of policies at the last pass.
     pub(super) fn compute_cidrs(
         &self,
         topology: &Topology,

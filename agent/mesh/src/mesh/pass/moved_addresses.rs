@@ -37,9 +37,12 @@ impl Mesh {
             }
             // For many addresses, one pass over all records is faster.
             let limit = (actual.ipcache.len() / (1 + self.peers.len())).max(MIN_ADDRESS_LIMIT);
-            let with_records: Vec<IpAddr> =
-                cidrs.iter().flat_map(|cidr| self.addresses_within(*cidr)).collect();
-            if cidrs.len().max(with_records.len()) > limit {
+            if cidrs.len() > limit {
+                return None;
+            }
+            let with_records = cidrs.iter().flat_map(|cidr| self.addresses_within(*cidr));
+            let with_records: Vec<IpAddr> = with_records.take(limit + 1).collect();
+            if with_records.len() > limit {
                 return None;
             }
             // Rules may name these pods by address.
@@ -109,7 +112,10 @@ impl Mesh {
         let after = || nodes.iter().filter_map(|change| change.after.as_ref());
         part.nodes
             .extend(self.with_numbers(before()).map(|(number, node)| (number, node_numbers::entry(node))));
-        for node in after() {
+        // As in a computation of everything, the nodes of this cluster come first.
+        let (local, others): (Vec<_>, Vec<_>) =
+            after().partition(|node| node.name.cluster == self.local.cluster);
+        for node in local.into_iter().chain(others) {
             desired.nodes.insert(self.numbers.add(node)?, node_numbers::entry(node));
         }
         for gone in nodes.iter().filter(|change| change.after.is_none()) {
