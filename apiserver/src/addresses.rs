@@ -71,10 +71,13 @@ impl Addresses {
 
     /// Returns the first CIDR or node address of this cluster that overlaps `range`.
     pub fn find_overlap(&self, range: &IpPrefix) -> Option<IpPrefix> {
-        let mut cidrs = self.pod_cidrs.iter().chain(&self.service_cidrs);
-        // In order, the first address from the start of the range on is in it if any is.
-        let node = || self.nodes.range(range.network()..).next().filter(|node| range.contains(**node));
-        cidrs.find(|used| overlap(used, range)).copied().or_else(|| node().map(|node| IpPrefix::host(*node)))
+        self.overlaps(range).next()
+    }
+
+    fn overlaps(&self, range: &IpPrefix) -> impl Iterator<Item = IpPrefix> {
+        let cidrs = self.pod_cidrs.iter().chain(&self.service_cidrs).filter(|used| overlap(used, range));
+        let nodes = self.nodes.range(range.network()..).take_while(|node| range.contains(**node));
+        cidrs.copied().chain(nodes.copied().map(IpPrefix::host))
     }
 }
 

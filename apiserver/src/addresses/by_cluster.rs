@@ -26,14 +26,25 @@ struct UsedRange {
 impl AddressesByCluster {
     /// Returns the first cluster besides `own` that uses an address of `range`, with its CIDR or node address.
     pub fn find_overlap(&self, range: &IpPrefix, own: &ClusterName) -> Option<(&ClusterName, IpPrefix)> {
+        self.overlaps(range, own).next()
+    }
+
+    /// Likewise, but all of them.
+    pub fn overlaps(
+        &self,
+        range: &IpPrefix,
+        own: &ClusterName,
+    ) -> impl Iterator<Item = (&ClusterName, IpPrefix)> {
         let first = range.network();
         let around = self.outermost.range(..first).next_back().filter(|(_, used)| used.range.contains(first));
         let within = self.outermost.range(first..).take_while(|(start, _)| range.contains(**start));
-        if around.into_iter().chain(within).all(|(_, used)| used.user.as_ref() == Some(own)) {
-            return None;
-        }
-        let mut others = self.clusters.iter().filter(|(cluster, _)| *cluster != own);
-        others.find_map(|(cluster, addresses)| Some((cluster, addresses.find_overlap(range)?)))
+        let has_others = around.into_iter().chain(within).any(|(_, used)| used.user.as_ref() != Some(own));
+        let others = has_others
+            .then_some(&self.clusters)
+            .into_iter()
+            .flatten()
+            .filter(move |(cluster, _)| *cluster != own);
+        others.flat_map(|(cluster, addresses)| addresses.overlaps(range).map(move |used| (cluster, used)))
     }
 }
 

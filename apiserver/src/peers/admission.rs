@@ -189,11 +189,9 @@ pub(super) fn underlay_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
 }
 
 impl AdmissionRules {
-    /// Whether another cluster uses an address of the peer's pod CIDRs.
-    pub(super) fn shares_pod_cidrs(&self) -> bool {
-        self.pod_cidrs
-            .iter()
-            .any(|cidr| self.clusters.find_overlap(cidr, &self.origin.keyspace.cluster).is_some())
+    /// The CIDRs and node addresses of other clusters that overlap the peer's pod CIDRs. Usually there are none.
+    pub(super) fn pod_ranges_of_others(&self) -> impl Iterator<Item = (&ClusterName, IpPrefix)> {
+        self.pod_cidrs.iter().flat_map(|cidr| self.clusters.overlaps(cidr, &self.origin.keyspace.cluster))
     }
 
     /// Whether no other cluster uses the address of a node.

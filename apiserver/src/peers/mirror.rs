@@ -131,7 +131,7 @@ impl Mirror {
         // Nodes and peers come and go, and all peers get new rules each time. That rarely affects their records.
         let affects_all = before.origin != rules.origin
             || before.pod_cidrs != rules.pod_cidrs
-            || (before.shares_pod_cidrs() || rules.shares_pod_cidrs()) && before.clusters != rules.clusters;
+            || !before.pod_ranges_of_others().eq(rules.pod_ranges_of_others());
         let in_use = self.nodes.keys().chain(self.hosts.keys());
         let lost: BTreeSet<IpAddr> =
             in_use.copied().filter(|address| !rules.allows_node_at(*address)).collect();

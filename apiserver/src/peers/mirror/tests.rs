@@ -1,3 +1,6 @@
+use std::sync::Arc;
+
+use landbridge_kvstore_schema::ClusterName;
 use proptest::prelude::*;
 
 use super::super::admission::tests::{lyon, node, owners, pod, service, with_node_of_paris};
@@ -133,6 +136,18 @@ fn a_new_node_of_this_cluster_affects_only_records_with_its_address() {
     assert_eq!(mirror.set_rules(lyon()), [put(pod_copy, &pod)]);
     assert_eq!(mirror.set_rules(with_node_of_paris("10.2.1.7")), [delete(node_copy), delete(pod_copy)]);
     assert_eq!(mirror.set_rules(lyon()), [put(node_copy, &node), put(pod_copy, &pod)]);
+
+    // A lasting overlap of the pod CIDRs.
+    mirror.set_rules(with_node_of_paris("10.2.200.1"));
+    let (checks, mut rules) = (mirror.node_changes(), with_node_of_paris("10.2.200.1"));
+    let mut clusters = BTreeMap::clone(&rules.clusters);
+    clusters
+        .get_mut(&ClusterName::new("paris").unwrap())
+        .unwrap()
+        .nodes
+        .insert("172.30.1.9".parse().unwrap());
+    rules.clusters = Arc::new(clusters.into());
+    assert_eq!((mirror.set_rules(rules), mirror.node_changes()), (Vec::new(), checks));
 }
 
 #[test]
