@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use super::REQUEST_TIMEOUT;
 use super::pace::Pace;
 use super::shared_keys::{SharedKeys, SharedKeysError};
-use super::shared_view::SharedView;
+use super::shared_view::{self, SharedView};
 use crate::addresses::{comma_separated, url_host};
 use crate::store::RecordView;
 
@@ -42,10 +42,7 @@ impl EndpointUpdater {
     /// Runs until the future is dropped.
     pub(super) async fn run(mut self) {
         loop {
-            // The watcher reports a store that does not respond.
-            if self.shared.wait_for(Option::is_some).await.is_err() {
-                return;
-            }
+            shared_view::wait_until_current(&mut self.shared).await;
             let started = Instant::now();
             if *self.is_publisher.borrow()
                 && let Err(error) = self.update().await
@@ -58,7 +55,7 @@ impl EndpointUpdater {
 
     async fn update(&self) -> Result<(), SharedKeysError> {
         let key = StoreEndpoints::key().to_string();
-        let published = self.shared.borrow().as_ref().and_then(|shared| shared.store_endpoints.clone());
+        let published = shared_view::current(&self.shared).and_then(|shared| shared.store_endpoints);
         let Some(Ok(published)) = published.map(|value| StoreEndpoints::decode(&key, &value)) else {
             return Ok(());
         };

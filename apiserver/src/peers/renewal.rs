@@ -13,7 +13,6 @@
 
 use std::time::SystemTime;
 
-use bytes::Bytes;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
@@ -23,11 +22,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
-use super::REQUEST_TIMEOUT;
 use super::key_files::KeyFilesError;
 use super::pace::{CHECK_INTERVAL, Pace};
 use super::shared_keys::{SharedKeys, SharedKeysError};
-use super::shared_view::{SharedRecords, SharedView};
+use super::shared_view::{self, SharedView};
 use crate::pki::{Certificate, RequestError};
 use crate::store::RecordView;
 use crate::users::User;
@@ -59,7 +57,7 @@ impl Renewal {
     /// Runs until the future is dropped.
     pub(super) async fn run(mut self) {
         // Otherwise the first check would know nothing of the peer.
-        let _ = timeout(REQUEST_TIMEOUT, self.shared.wait_for(Option::is_some)).await;
+        let _ = timeout(CHECK_INTERVAL, shared_view::wait_until_current(&mut self.shared)).await;
         let mut next = Instant::now();
         let mut is_failing = false;
         loop {
@@ -111,11 +109,9 @@ impl Renewal {
             self.local_store.put(&key.to_string(), request, None).await?;
             info!(cluster = %self.peer, "requested a new client certificate for the peer's store");
         }
-        let Some(answer) = self.read_peer(|shared| &shared.signed_certificate) else {
-            return Ok(());
-        };
+        let Some(shared) = shared_view::current(&self.shared) else { return Ok(()) };
         let user = User::Remote(self.cluster.clone()).common_name(&self.peer);
-        if let Some(certificate) = answer
+        if let Some(certificate) = shared.signed_certificate.as_deref().map(text)
             && self.keys.files.renew(&self.peer, &user, &certificate, now)?
         {
             // With the next check, so that an error is not the last attempt.
@@ -147,12 +143,10 @@ impl Renewal {
 
     /// Signs the certificate that the peer requests for the store of this cluster.
     async fn sign(&mut self, now: SystemTime) -> Result<(), RenewalError> {
-        let Some(request) = self.read_peer(|shared| &shared.certificate_request) else {
-            return Ok(());
-        };
+        let Some(shared) = shared_view::current(&self.shared) else { return Ok(()) };
         let key = signed_certificate_key(&self.peer);
         let signed = self.read_own(&key, self.may_have_answer).await?;
-        let Some(request) = request else {
+        let Some(request) = shared.certificate_request.as_deref().map(text) else {
             self.delete(&key, signed.as_ref()).await?;
             self.may_have_answer = false;
             return Ok(());
@@ -183,12 +177,6 @@ impl Renewal {
     async fn read_own(&self, key: &LandbridgeKey, may_exist: bool) -> Result<Option<String>, ClientError> {
         let record = if may_exist { self.local_store.get(&key.to_string()).await? } else { None };
         Ok(record.map(|record| text(&record.value)))
-    }
-
-    /// Reads a text of the peer. `None` if its store does not respond, which the watcher reports.
-    #[expect(clippy::option_option, reason = "a record may be unknown, or known to be missing")]
-    fn read_peer(&self, record: impl Fn(&SharedRecords) -> &Option<Bytes>) -> Option<Option<String>> {
-        Some(record(self.shared.borrow().as_ref()?).as_deref().map(text))
     }
 
     async fn delete(&self, key: &LandbridgeKey, current: Option<&String>) -> Result<(), RenewalError> {

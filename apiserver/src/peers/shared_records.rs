@@ -7,6 +7,7 @@
 //!
 //! While the peer's store does not respond, the copy stays as it is.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_daemon::chain;
@@ -17,7 +18,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::admission::{admit_drains, admit_wanted_labels};
-use super::shared_view::SharedView;
+use super::shared_view::{SharedValue, SharedView};
 use super::state::PeerState;
 
 /// Pause after a failed write.
@@ -48,16 +49,17 @@ impl RecordCopier {
     async fn follow(&self, kind: Record) {
         let (mut shared, mut may_write) = (self.shared.clone(), self.may_write.clone());
         // The peer's record at the last copy.
-        let mut copied = None;
+        let mut copied: Option<SharedValue> = None;
         loop {
             let published = shared.borrow_and_update().as_ref().map(|shared| match kind {
                 Record::Drains => shared.drains.clone(),
                 Record::WantedLabels => shared.wanted_labels.clone(),
             });
             let is_writer = *may_write.borrow();
-            if let Some(published) =
-                published.filter(|published| is_writer && copied.as_ref() != Some(published))
-            {
+            if let Some(published) = published.filter(|published| {
+                is_writer
+                    && !copied.as_ref().is_some_and(|copied| is_same(copied.as_ref(), published.as_ref()))
+            }) {
                 if let Err(error) = self.copy(kind, published.as_deref()).await {
                     warn!(cluster = %self.peer, record = ?kind, error = chain(&error), "cannot copy a record of a peer");
                     // The write may have succeeded.
@@ -103,5 +105,13 @@ impl RecordCopier {
             // The last valid record stays.
             Ok(_) | Err(_) => Ok(()),
         }
+    }
+}
+
+/// Whether both are from the same write. A comparison of large values after each small change would be expensive.
+fn is_same(one: Option<&Arc<[u8]>>, other: Option<&Arc<[u8]>>) -> bool {
+    match (one, other) {
+        (Some(one), Some(other)) => Arc::ptr_eq(one, other),
+        (one, other) => one.is_none() && other.is_none(),
     }
 }

@@ -1,8 +1,8 @@
 //! The records below `landbridge/shared/` that a peer publishes for this cluster. One watch keeps them up to date.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
     Area, ClusterName, Drains, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,
@@ -15,22 +15,40 @@ use super::pace::Pace;
 
 /// A peer has up to three keys for each of its own peers, and a mesh has at most 511 clusters.
 const MAX_KEYS: usize = 4_000;
-/// Pause before a new attempt to read a peer with more keys.
+/// Longer values are cut off, which makes them invalid. A store accepts less.
+const MAX_VALUE_BYTES: usize = 2 << 20;
+/// Pause before a new list after an interruption.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Likewise if the peer has too many keys.
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The records of a peer. `None` while they may be outdated, because its store cannot be read.
+/// The last known records of a peer. `None` until they were listed once.
 pub(super) type SharedView = watch::Receiver<Option<SharedRecords>>;
 
-/// Values as the peer has written them. `None` if it has no such record.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// A value as the peer has written it. `None` if it has no such record.
+pub(super) type SharedValue = Option<Arc<[u8]>>;
+
+#[derive(Clone, Debug, Default)]
 pub(super) struct SharedRecords {
-    pub drains: Option<Bytes>,
-    pub wanted_labels: Option<Bytes>,
-    pub store_endpoints: Option<Bytes>,
+    /// `false` after the watch has failed, until the next list is complete.
+    pub is_current: bool,
+    pub drains: SharedValue,
+    pub wanted_labels: SharedValue,
+    pub store_endpoints: SharedValue,
     /// For the store of this cluster.
-    pub certificate_request: Option<Bytes>,
+    pub certificate_request: SharedValue,
     /// For the store of the peer.
-    pub signed_certificate: Option<Bytes>,
+    pub signed_certificate: SharedValue,
+}
+
+/// Returns the records, unless they may be outdated.
+pub(super) fn current(view: &SharedView) -> Option<SharedRecords> {
+    view.borrow().clone().filter(|records| records.is_current)
+}
+
+/// Waits until the records are current, or are no longer watched.
+pub(super) async fn wait_until_current(view: &mut SharedView) {
+    let _ = view.wait_for(|records| records.as_ref().is_some_and(|records| records.is_current)).await;
 }
 
 /// Watches the records of one peer.
@@ -46,48 +64,113 @@ pub(super) struct SharedWatcher {
 impl SharedWatcher {
     /// Runs until the future is dropped.
     pub(super) async fn run(self) {
-        loop {
-            self.follow().await;
-            sleep(RELIST_INTERVAL).await;
-        }
-    }
-
-    /// Updates the view until the feed ends.
-    async fn follow(&self) {
         let prefix = Area::Shared.prefix();
-        let mut feed =
-            self.peer_store.feed_with_limit(prefix.as_str(), MAX_KEYS, self.pace.progress_interval());
-        let (mut records, mut is_listed) = (SharedRecords::default(), false);
-        while let Some(event) = feed.next().await {
-            let is_current = !matches!(event, FeedEvent::Interrupted { .. } | FeedEvent::TooManyKeys { .. });
-            match event {
-                FeedEvent::Upsert(record) => records.set(&self.cluster, &record.key, Some(record.value)),
-                FeedEvent::Delete { key, .. } => records.set(&self.cluster, &key, None),
-                FeedEvent::Synced { .. } => is_listed = true,
-                FeedEvent::TooManyKeys { limit } => {
-                    warn!(cluster = %self.peer, %prefix, limit, "a peer has too many keys, its drains and certificate requests are not read");
+        loop {
+            let mut feed =
+                self.peer_store.feed_with_limit(prefix.as_str(), MAX_KEYS, self.pace.progress_interval());
+            let mut reader = Reader::new(&self.cluster, &self.view);
+            let pause = loop {
+                let Some(event) = feed.next().await else { return };
+                if let FeedEvent::TooManyKeys { limit } = event {
+                    warn!(cluster = %self.peer, %prefix, limit, "a peer has too many keys: its drains, addresses and certificates are not followed");
                 }
-                // The probe reports the reason of an interruption.
-                FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. } => {}
-            }
-            let current = (is_listed && is_current).then(|| records.clone());
-            self.view.send_if_modified(|view| std::mem::replace(view, current) != *view);
+                if let Some(pause) = reader.apply(event) {
+                    break pause;
+                }
+            };
+            drop(feed);
+            sleep(pause).await;
         }
     }
 }
 
-impl SharedRecords {
-    /// Sets or deletes a record. It ignores those for other clusters than this `cluster`.
-    fn set(&mut self, cluster: &ClusterName, key: &str, value: Option<Bytes>) {
-        let fields = [
-            (Drains::key(), &mut self.drains),
-            (WantedLabels::key(), &mut self.wanted_labels),
-            (StoreEndpoints::key(), &mut self.store_endpoints),
-            (certificate_request_key(cluster), &mut self.certificate_request),
-            (signed_certificate_key(cluster), &mut self.signed_certificate),
+/// Applies the events of one feed to the view.
+struct Reader<'a> {
+    /// In the order of the fields of [`SharedRecords`].
+    keys: [String; 5],
+    /// The first list, until it is complete.
+    listed: Option<SharedRecords>,
+    view: &'a watch::Sender<Option<SharedRecords>>,
+}
+
+impl<'a> Reader<'a> {
+    fn new(cluster: &ClusterName, view: &'a watch::Sender<Option<SharedRecords>>) -> Self {
+        let keys = [
+            Drains::key(),
+            WantedLabels::key(),
+            StoreEndpoints::key(),
+            certificate_request_key(cluster),
+            signed_certificate_key(cluster),
         ];
-        if let Some((_, field)) = fields.into_iter().find(|(own, _)| own.to_string() == key) {
-            *field = value;
+        Self { keys: keys.map(|key| key.to_string()), listed: Some(SharedRecords::default()), view }
+    }
+
+    /// Returns the pause until the next feed, if this one has to end.
+    fn apply(&mut self, event: FeedEvent) -> Option<Duration> {
+        match event {
+            FeedEvent::Upsert(record) => self.set(&record.key, Some(&record.value)),
+            FeedEvent::Delete { key, .. } => self.set(&key, None),
+            FeedEvent::Synced { .. } => {
+                if let Some(records) = self.listed.take() {
+                    self.view.send_replace(Some(SharedRecords { is_current: true, ..records }));
+                }
+            }
+            // A resumed watch would miss writes if the peer's store was restored meanwhile. A certificate request is written once.
+            FeedEvent::Interrupted { .. } if self.listed.is_none() => return Some(self.end(RETRY_INTERVAL)),
+            FeedEvent::TooManyKeys { .. } => return Some(self.end(RELIST_INTERVAL)),
+            FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. } => {}
         }
+        None
+    }
+
+    fn set(&mut self, key: &str, value: Option<&[u8]>) {
+        let Some(index) = self.keys.iter().position(|own| own == key) else { return };
+        let value = value.map(|value| value[..value.len().min(MAX_VALUE_BYTES)].into());
+        let set = |records: &mut SharedRecords| {
+            let SharedRecords {
+                drains,
+                wanted_labels,
+                store_endpoints,
+                certificate_request,
+                signed_certificate,
+                ..
+            } = records;
+            *[drains, wanted_labels, store_endpoints, certificate_request, signed_certificate][index] = value;
+        };
+        match &mut self.listed {
+            Some(records) => set(records),
+            None => self.view.send_modify(|view| set(view.get_or_insert_default())),
+        }
+    }
+
+    fn end(&self, pause: Duration) -> Duration {
+        self.view.send_modify(|view| view.iter_mut().for_each(|records| records.is_current = false));
+        pause
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A cluster is often drained and then switched off. Another replica may have to copy the drain after that.
+    #[test]
+    fn records_stay_until_the_next_list_is_complete() {
+        let (sender, view) = watch::channel(None);
+        let [paris, nice] = ["paris", "nice"].map(|name| ClusterName::new(name).unwrap());
+        let drains = || view.borrow().as_ref().and_then(|records: &SharedRecords| records.drains.clone());
+        let mut reader = Reader::new(&paris, &sender);
+        reader.set(&certificate_request_key(&nice).to_string(), Some(b"for another cluster"));
+        assert!(view.borrow().is_none());
+        reader.apply(FeedEvent::Synced { revision: 1 });
+        assert_eq!(current(&view).unwrap().certificate_request, None);
+
+        reader.set(&Drains::key().to_string(), Some(b"drained"));
+        assert_eq!(reader.apply(FeedEvent::TooManyKeys { limit: 1 }), Some(RELIST_INTERVAL));
+        let mut reader = Reader::new(&paris, &sender);
+        reader.set(&WantedLabels::key().to_string(), Some(b"labels"));
+        assert!(current(&view).is_none() && drains().is_some());
+        reader.apply(FeedEvent::Synced { revision: 2 });
+        assert!(current(&view).unwrap().wanted_labels.is_some() && drains().is_none());
     }
 }
