@@ -176,9 +176,9 @@ impl Args {
     fn apiserver_change(&self) -> Result<Vec<Row>> {
         let earlier = self.options.peer.as_ref().map(|agent| agent.with_file_name("landbridge-apiserver"));
         let (ours, peer) = apiserver::change_times(&self.programs()?, earlier.as_deref(), self.sizes())?;
-        let own = (ours.own_ms, peer.map(|peer| peer.own_ms));
-        let copied = (ours.copied_ms, peer.map(|peer| peer.copied_ms));
-        let node = (ours.node_ms, peer.map(|peer| peer.node_ms));
+        let own = (ours.own_endpoint, peer.map(|peer| peer.own_endpoint));
+        let copied = (ours.peer_endpoint, peer.map(|peer| peer.peer_endpoint));
+        let node = (ours.peer_node, peer.map(|peer| peer.peer_node));
         let row = |metric, times| self.options.row(metric, "ms", times, Goal::RatioAtMost(0.01));
         Ok(vec![
             row("change of an own endpoint: CPU of an apiserver", own),

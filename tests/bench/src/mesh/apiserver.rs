@@ -23,15 +23,13 @@ const NEW_NODES: (usize, Duration) = (20, Duration::from_secs(1));
 /// The earlier build reads all manifests for each change.
 const OWN_CHANGES_OF_EARLIER_BUILD: usize = 20;
 
-/// CPU time for one changed endpoint.
+/// CPU time for one change, in milliseconds.
 #[derive(Clone, Copy)]
 pub(super) struct ChangeTimes {
-    /// Of the apiserver's own cluster.
-    pub(super) own_ms: f64,
-    /// Of a peer.
-    pub(super) copied_ms: f64,
-    /// For a new node of a peer instead.
-    pub(super) node_ms: f64,
+    pub(super) own_endpoint: f64,
+    pub(super) peer_endpoint: f64,
+    /// A new one.
+    pub(super) peer_node: f64,
 }
 
 /// Returns the share of one processor that the apiserver uses during `time` without changes.
@@ -53,17 +51,17 @@ pub(super) fn change_times(
     let mut measure = |program: &Path, source: Source, own_changes: usize| {
         let mut apiserver = start(&runtime, program, source, own, &peers)?;
         let meter = ChangeMeter::new(apiserver.id())?;
-        let own_ms =
+        let own_endpoint =
             meter.measure(own_changes, || runtime.block_on(apiserver.publish_changes(0..own_changes)))?;
         let (changes, pause) = (PEER_CHANGES.0 * own.pods, PEER_CHANGES.1);
-        let copied_ms = meter.measure(changes, || {
+        let peer_endpoint = meter.measure(changes, || {
             (0..changes).try_for_each(|_| runtime.block_on(peers.change()).map(|()| sleep(pause)))
         })?;
         let (nodes, pause) = NEW_NODES;
-        let node_ms = meter.measure(nodes, || {
+        let peer_node = meter.measure(nodes, || {
             (0..nodes).try_for_each(|_| runtime.block_on(peers.add_node()).map(|()| sleep(pause)))
         })?;
-        anyhow::Ok(ChangeTimes { own_ms, copied_ms, node_ms })
+        anyhow::Ok(ChangeTimes { own_endpoint, peer_endpoint, peer_node })
     };
     let ours = measure(&programs.apiserver(), Source::kubernetes(own)?, own.pods)?;
     let earlier =

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use etcd_client::{Certificate, Client, ConnectOptions, GetOptions, TlsOptions};
-use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord, Layout, Peer, StoreEndpoints};
+use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord, Layout, Peer, StoreEndpoints, used_ca_key};
 use landbridge_lab::{Etcd, EtcdMember};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustix::thread::disable_transparent_huge_pages;
@@ -89,6 +89,9 @@ impl Peers {
             let endpoints = StoreEndpoints { urls, ca_certificates, flow_relay: None };
             let mut records = size.records_of(number, Layout::State);
             records.push((StoreEndpoints::key().to_string(), endpoints.encode()));
+            // As in a mesh where each cluster is connected with all others.
+            let used_ca = |other| (used_ca_key(&name_of(other)).to_string(), b"01".to_vec());
+            records.extend(size.numbers().map(used_ca));
             write(&mut client, records).await?;
             stores.push((number, store, client));
         }
