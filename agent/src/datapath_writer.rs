@@ -40,7 +40,7 @@ pub(crate) struct DatapathWriter {
     uplinks: Uplinks,
     /// This agent's routes in the kernel.
     routes: RouteTable,
-    /// Routes whose last change the kernel refused.
+    /// The kernel refused the last change of these routes.
     refused_routes: RouteTable,
     /// Map writes that failed in the last pass.
     failed_writes: usize,

@@ -29,7 +29,7 @@ use crate::{NodeRef, Reachability};
 /// What has changed since the last pass.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
-    /// Other nodes whose records have changed.
+    /// The records of these remote nodes have changed.
     pub(super) nodes: BTreeSet<NodeRef>,
     /// The pods of this node, or something that their rules depend on.
     pub(super) policies: bool,

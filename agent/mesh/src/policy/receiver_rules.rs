@@ -134,7 +134,7 @@ impl PolicyContext<'_> {
     }
 }
 
-/// The known identities of a cluster whose pods have a port with one of the names in a rule.
+/// Looks up the port names of a rule in a cluster. Returns each identity with its labels and ports, and skips unknown ones.
 fn with_names_of<'r>(
     rule: &PolicyRule,
     cluster: &ClusterName,
