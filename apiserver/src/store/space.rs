@@ -75,12 +75,15 @@ pub(super) async fn keep_space(engine: Engine, space: watch::Sender<StoreSpace>)
 /// readers have to start again after each.
 async fn free_space(engine: &Engine, freed_to: &mut u64) -> Result<(), ProposeError> {
     let space = StoreSpace::of(engine);
-    if space.uses_more_than(80) && space.used > freed_to.saturating_add(space.limit / 20) {
-        let revision = engine.read(Store::revision);
-        if engine.read(Store::compacted_revision) < revision {
-            engine.propose(Command::Compact { revision }).await?;
-            engine.compaction_finished().await;
-        }
+    *freed_to = space.used.min(*freed_to);
+    let alarms: Vec<_> =
+        engine.alarms().into_iter().filter(|alarm| alarm.kind == AlarmKind::NoSpace).collect();
+    // A store that refuses writes does not grow, but deleted records become history.
+    let is_worth_it = !alarms.is_empty() || space.used > freed_to.saturating_add(space.limit / 20);
+    let revision = engine.read(Store::revision);
+    if space.uses_more_than(80) && is_worth_it && engine.read(Store::compacted_revision) < revision {
+        engine.propose(Command::Compact { revision }).await?;
+        engine.compaction_finished().await;
         let StoreSpace { used, limit } = StoreSpace::of(engine);
         *freed_to = used;
         warn!(before = space.used, used, limit, "the store was nearly full, deleted its history");
@@ -88,7 +91,7 @@ async fn free_space(engine: &Engine, freed_to: &mut u64) -> Result<(), ProposeEr
     if StoreSpace::of(engine).uses_more_than(90) {
         return Ok(());
     }
-    for alarm in engine.alarms().into_iter().filter(|alarm| alarm.kind == AlarmKind::NoSpace) {
+    for alarm in alarms {
         engine.propose(Command::Alarm { alarm, raised: false }).await?;
         info!("the store has space again and accepts writes");
     }
@@ -119,7 +122,8 @@ mod tests {
         }
         assert!(StoreSpace::of(&engine).problem().is_some());
 
-        let mut freed_to = 0;
+        // The last deletion of the history has freed nothing.
+        let mut freed_to = StoreSpace::of(&engine).used;
         free_space(&engine, &mut freed_to).await.unwrap();
         assert_eq!((engine.alarms(), StoreSpace::of(&engine).problem()), (vec![], None));
         assert!(put().await.unwrap().outcome.is_ok());
