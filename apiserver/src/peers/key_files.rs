@@ -282,14 +282,21 @@ impl KeyFiles {
 }
 
 impl PeerKey {
-    /// Whether this is `other` with a certificate of a newer CA, or one that expires later.
+    /// Whether this is `other` with a newer CA, a certificate of that CA, or one that expires later.
     pub(super) fn renews(&self, other: &Self, now: SystemTime) -> bool {
-        let rank = |key: &Self| {
-            let certificate = Certificate::from_pem(&key.certificate).ok()?;
-            let ca = blocks(&key.ca).next().and_then(|ca| Certificate::from_pem(ca).ok())?;
-            Some((certificate.check_signed_by(&ca, now).is_ok(), certificate.expires()))
+        let parse = |key: &Self| {
+            let ca = Certificate::from_pem(blocks(&key.ca).next()?).ok()?;
+            Some((Certificate::from_pem(&key.certificate).ok()?, ca))
         };
-        self.key == other.key && self.ca == other.ca && rank(self) > rank(other)
+        let Some((certificate, ca)) = parse(self).filter(|_| self.key == other.key) else { return false };
+        let Some((other_certificate, other_ca)) = parse(other) else { return true };
+        if ca.fingerprint() != other_ca.fingerprint() {
+            let is_replaced = other.ca.contains(ca.pem().trim());
+            return !is_replaced && ca.validity().from > other_ca.validity().from;
+        }
+        let rank =
+            |certificate: Certificate| (certificate.check_signed_by(&ca, now).is_ok(), certificate.expires());
+        rank(certificate) > rank(other_certificate)
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
@@ -315,4 +322,33 @@ pub enum KeyFilesError {
     Certificate(#[from] CertificateError),
     #[error("cannot create or read a key")]
     Key(#[from] rcgen::Error),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pki::Pki;
+
+    /// An old copy of the store has the keys from before the peer replaced its CA.
+    #[test]
+    fn a_key_with_a_newer_ca_is_not_replaced() {
+        let [paris, lyon] = ["paris", "lyon"].map(|name| ClusterName::new(name).unwrap());
+        let (created, now) = (KeyRequest::new().unwrap(), SystemTime::now());
+        let key_of = |hours_ago: u64| {
+            let (dir, then) = (tempfile::tempdir().unwrap(), now - Duration::from_hours(hours_ago));
+            let pki = Pki::open(dir.path(), &paris, then).unwrap();
+            let certificate = pki.sign_request(&lyon, &created.request, then).unwrap();
+            PeerKey { key: created.key.clone(), certificate, ca: pki.trusted_cas() }
+        };
+        let (old, new) = (key_of(48), key_of(0));
+        let with_both = |key: &PeerKey| PeerKey { ca: format!("{}{}", new.ca, old.ca), ..key.clone() };
+        let steps = [old.clone(), with_both(&old), with_both(&new)];
+        for (index, step) in steps.iter().enumerate() {
+            let renewed = steps.each_ref().map(|other| step.renews(other, now));
+            assert_eq!(renewed, [0, 1, 2].map(|other| other < index), "step {index}");
+        }
+        assert!(new.renews(&old, now) && !with_both(&new).renews(&new, now));
+        let other_key = PeerKey { key: KeyRequest::new().unwrap().key, ..old };
+        assert!(!new.renews(&other_key, now), "the clusters were connected again");
+    }
 }
