@@ -359,7 +359,7 @@ impl PeerWatchers {
                     pace: pace.clone(),
                     may_have_request: true,
                     may_have_answer: true,
-                    is_unshared: false,
+                    may_be_unshared: true,
                     confirmed_ca: String::new(),
                     verified: None,
                 };

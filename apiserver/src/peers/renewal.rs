@@ -45,8 +45,8 @@ pub(super) struct Renewal {
     pub may_have_request: bool,
     /// The same for a certificate that the peer has requested.
     pub may_have_answer: bool,
-    /// Whether other replicas lack the renewed certificate.
-    pub is_unshared: bool,
+    /// Whether other replicas may lack a renewed certificate.
+    pub may_be_unshared: bool,
     /// The CA of the peer that this cluster has confirmed to use. Empty at first.
     pub confirmed_ca: String,
     /// Caches the client certificate and the CA that passed the last signature check.
@@ -66,7 +66,7 @@ impl Renewal {
             next = started + CHECK_INTERVAL;
             // Another replica may have written a request or an answer meanwhile.
             if self.is_publisher.has_changed().unwrap_or(true) {
-                (self.may_have_request, self.may_have_answer) = (true, true);
+                (self.may_have_request, self.may_have_answer, self.may_be_unshared) = (true, true, true);
             }
             if !*self.is_publisher.borrow_and_update() {
                 continue;
@@ -91,10 +91,7 @@ impl Renewal {
         let Some(current) = self.keys.files.certificate(&self.peer) else { return Ok(()) };
         let key = certificate_request_key(&self.peer);
         let requested = self.read_own(&key, self.may_have_request).await?;
-        if self.is_unshared {
-            self.keys.share(&self.peer).await?;
-            self.is_unshared = false;
-        }
+        self.share().await?;
         if !current.is_due_for_renewal(now)
             && let Some(ca) = self.used_ca(&current, now)
         {
@@ -114,9 +111,16 @@ impl Renewal {
         if let Some(certificate) = shared.signed_certificate.as_deref().map(text)
             && self.keys.files.renew(&self.peer, &user, &certificate, now)?
         {
-            // With the next check, so that an error is not the last attempt.
-            self.is_unshared = true;
             info!(cluster = %self.peer, "renewed the client certificate for the peer's store");
+            self.may_be_unshared = true;
+        }
+        self.share().await
+    }
+
+    async fn share(&mut self) -> Result<(), RenewalError> {
+        if self.may_be_unshared {
+            self.keys.share_if_newer(&self.peer).await?;
+            self.may_be_unshared = false;
         }
         Ok(())
     }

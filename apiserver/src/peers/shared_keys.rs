@@ -80,6 +80,15 @@ impl SharedKeys {
         Ok(())
     }
 
+    /// Like [`SharedKeys::share`], if the store has an earlier version.
+    pub(super) async fn share_if_newer(&self, peer: &ClusterName) -> Result<(), SharedKeysError> {
+        let stored = self.store.get(&peer_key_key(peer).to_string()).await?;
+        let stored = stored.and_then(|record| self.decode(&record).ok());
+        let is_older =
+            |stored| self.files.get(peer).is_some_and(|own| own.renews(&stored, SystemTime::now()));
+        if stored.is_some_and(is_older) { self.share(peer).await } else { Ok(()) }
+    }
+
     /// Deletes all keys for `peer`.
     ///
     /// # Errors
@@ -111,7 +120,7 @@ impl SharedKeys {
     async fn receive(&self, record: &KeyValue) -> Result<(), SharedKeysError> {
         let name = record.key.strip_prefix(peer_keys_prefix().as_str()).unwrap_or_default();
         let Ok(peer) = ClusterName::new(name) else { return Ok(()) };
-        let key = PeerKey::decode(&self.open(record)?).ok_or(SealError::OtherKey)?;
+        let key = self.decode(record)?;
         let own = self.files.get(&peer);
         if own.as_ref().is_some_and(|own| own.renews(&key, SystemTime::now())) {
             return self.share(&peer).await;
@@ -143,6 +152,10 @@ impl SharedKeys {
         let sealed = self.pki.seal(&key, secret)?;
         self.store.put(&key, sealed, lease).await?;
         Ok(())
+    }
+
+    fn decode(&self, record: &KeyValue) -> Result<PeerKey, SharedKeysError> {
+        Ok(PeerKey::decode(&self.open(record)?).ok_or(SealError::OtherKey)?)
     }
 
     fn open(&self, record: &KeyValue) -> Result<Vec<u8>, SharedKeysError> {
