@@ -346,6 +346,7 @@ impl PeerWatchers {
                     cluster: self.context.origin.keyspace.cluster.clone(),
                     peer_store: client.clone(),
                     view,
+                    state: state_sender.clone(),
                     pace: pace.clone(),
                 };
                 let renewal = Renewal {

@@ -8,18 +8,21 @@ use landbridge_kvstore_schema::{
     Area, ClusterName, Drains, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,
 };
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::pace::Pace;
+use super::state::PeerState;
 
 /// A peer has up to three keys for each of its own peers, and a mesh has at most 511 clusters.
 const MAX_KEYS: usize = 4_000;
 /// Longer values are cut off, which makes them invalid. A store accepts less.
 const MAX_VALUE_BYTES: usize = 2 << 20;
-/// Pause before a new list after an interruption.
+/// Shortest pause before a new list after an interruption.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Likewise if the peer has too many keys.
+/// A watch that ends sooner has not worked.
+const STABLE_TIME: Duration = Duration::from_secs(10);
+/// Longest pause, and that if the peer has too many keys.
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The last known records of a peer. `None` until they were listed once.
@@ -58,6 +61,7 @@ pub(super) struct SharedWatcher {
     pub cluster: ClusterName,
     pub peer_store: KvClient,
     pub view: watch::Sender<Option<SharedRecords>>,
+    pub state: watch::Sender<PeerState>,
     pub pace: Pace,
 }
 
@@ -65,23 +69,39 @@ impl SharedWatcher {
     /// Runs until the future is dropped.
     pub(super) async fn run(self) {
         let prefix = Area::Shared.prefix();
+        let mut pause = Duration::ZERO;
         loop {
             let mut feed =
                 self.peer_store.feed_with_limit(prefix.as_str(), MAX_KEYS, self.pace.progress_interval());
-            let mut reader = Reader::new(&self.cluster, &self.view);
-            let pause = loop {
+            let (mut reader, started) = (Reader::new(&self.cluster, &self.view), Instant::now());
+            let shortest = loop {
                 let Some(event) = feed.next().await else { return };
-                if let FeedEvent::TooManyKeys { limit } = event {
-                    warn!(cluster = %self.peer, %prefix, limit, "a peer has too many keys: its drains, addresses and certificates are not followed");
+                if let FeedEvent::TooManyKeys { .. } | FeedEvent::Synced { .. } = event {
+                    self.report(matches!(event, FeedEvent::TooManyKeys { .. }));
                 }
-                if let Some(pause) = reader.apply(event) {
-                    break pause;
+                if let Some(shortest) = reader.apply(event) {
+                    break shortest;
                 }
             };
             drop(feed);
+            pause = next_pause(pause, started.elapsed()).max(shortest);
             sleep(pause).await;
         }
     }
+
+    fn report(&self, is_too_large: bool) {
+        let is_changed = self.state.send_if_modified(|state| {
+            std::mem::replace(&mut state.shares_too_much, is_too_large) != is_too_large
+        });
+        if is_changed && is_too_large {
+            warn!(cluster = %self.peer, limit = MAX_KEYS, "a peer shares too many keys: its drains, addresses and certificates are not followed");
+        }
+    }
+}
+
+/// Doubles the pause while watches end soon: a peer may answer each list, and cancel each watch.
+fn next_pause(last: Duration, watched_for: Duration) -> Duration {
+    if watched_for < STABLE_TIME { (2 * last).min(RELIST_INTERVAL) } else { Duration::ZERO }
 }
 
 /// Applies the events of one feed to the view.
@@ -105,7 +125,7 @@ impl<'a> Reader<'a> {
         Self { keys: keys.map(|key| key.to_string()), listed: Some(SharedRecords::default()), view }
     }
 
-    /// Returns the pause until the next feed, if this one has to end.
+    /// Returns the shortest pause until the next feed, if this one has to end.
     fn apply(&mut self, event: FeedEvent) -> Option<Duration> {
         match event {
             FeedEvent::Upsert(record) => self.set(&record.key, Some(&record.value)),
@@ -152,6 +172,15 @@ impl<'a> Reader<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_peer_that_ends_each_watch_is_listed_less_and_less_often() {
+        let after_short_watch = |last: &Duration| Some(next_pause(*last, Duration::ZERO));
+        let pauses: Vec<_> =
+            std::iter::successors(Some(RETRY_INTERVAL), after_short_watch).take(12).collect();
+        assert!(pauses.is_sorted() && pauses[10..] == [RELIST_INTERVAL; 2], "{pauses:?}");
+        assert_eq!(next_pause(RELIST_INTERVAL, STABLE_TIME), Duration::ZERO);
+    }
 
     /// A cluster is often drained and then switched off. Another replica may have to copy the drain after that.
     #[test]

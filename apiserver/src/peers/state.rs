@@ -22,6 +22,8 @@ pub struct PeerState {
     pub counts: Counts,
     /// Why the record of what the peer drains is refused.
     pub refused_drains: Option<String>,
+    /// Whether the peer has more keys below `landbridge/shared/` than this cluster reads.
+    pub shares_too_much: bool,
 }
 
 /// Progress of a watcher.
@@ -56,6 +58,7 @@ impl PeerState {
             round_trip: None,
             counts: Counts::default(),
             refused_drains: None,
+            shares_too_much: false,
         }
     }
 

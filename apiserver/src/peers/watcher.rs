@@ -257,7 +257,7 @@ impl PeerWatcher {
     /// Keeps the copy as it is for a while. The peer is damaged or hostile.
     async fn wait_for_fewer_records(&self, limit: usize) {
         let waiting_for = format!(
-            "it to delete records: its store has more than {limit} below {STATE_PREFIX}, and nothing is copied from it"
+            "it to delete records: its store has more than {limit} below {STATE_PREFIX}, or very long keys, and nothing is copied from it"
         );
         self.set_phase(Phase::Syncing { waiting_for });
         sleep(RELIST_INTERVAL).await;

@@ -331,7 +331,8 @@ impl KvClient {
     }
 
     /// Like [`KvClient::feed`], for a store that is not trusted: with more than `max_keys` keys, the feed ends with
-    /// [`FeedEvent::TooManyKeys`](crate::FeedEvent::TooManyKeys). It needs memory for each key.
+    /// [`FeedEvent::TooManyKeys`](crate::FeedEvent::TooManyKeys). It needs memory for each key, so it also ends if all of them
+    /// together have more than `max_keys` times 256 bytes.
     ///
     /// It asks for progress after `silence` without events. With a longer one, it sends fewer requests, and notices a stalled
     /// watch later. A broken connection is noticed as soon as with other feeds.

@@ -208,6 +208,12 @@ fn peer_problems(
             format!("cluster {name}: cannot follow what it takes out of service: {refusal}"),
         );
     }
+    if peer.state.shares_too_much {
+        problems.push(&checks::PEER_DRAINS, format!(
+            "cluster {name}: cannot follow its drains, addresses and certificates, because its store has too many keys below \
+             landbridge/shared/; delete those of other programs"
+        ));
+    }
     match peer.certificate {
         None => {
             problems.push(

@@ -209,3 +209,19 @@ async fn the_first_of_two_peers_keeps_a_node_address() {
     copies(&paris, &["lyon1", "lyon2", "nice1"]).await;
     is_refused(&mut paris).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_shares_too_much_is_a_problem() {
+    let (mut paris, mut lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
+    connect(&mut paris, &mut lyon).await;
+    // Few keys, but long ones.
+    for number in 0..3 {
+        let key = format!("landbridge/shared/{number}{}", "x".repeat(500_000));
+        lyon.store.put(&key, "", None).await.unwrap();
+    }
+    wait_until_async("the status has the problem", async || {
+        let problems = paris.status().await.problems;
+        problems.into_iter().find(|problem| problem.contains("too many keys below landbridge/shared/"))
+    })
+    .await;
+}

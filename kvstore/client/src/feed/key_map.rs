@@ -17,6 +17,7 @@ const BLOCK_LEN: usize = 24;
 pub(super) struct KeyMap<V> {
     blocks: BTreeMap<String, Block<V>>,
     len: usize,
+    key_bytes: usize,
 }
 
 /// Neighbouring keys, in their order.
@@ -40,11 +41,16 @@ struct Place {
 
 impl<V: Copy> KeyMap<V> {
     pub(super) fn new() -> Self {
-        Self { blocks: BTreeMap::from([(String::new(), Block::new(&[]))]), len: 0 }
+        Self { blocks: BTreeMap::from([(String::new(), Block::new(&[]))]), len: 0, key_bytes: 0 }
     }
 
     pub(super) const fn len(&self) -> usize {
         self.len
+    }
+
+    /// Total length of the keys.
+    pub(super) const fn key_bytes(&self) -> usize {
+        self.key_bytes
     }
 
     /// Returns the former value.
@@ -72,6 +78,7 @@ impl<V: Copy> KeyMap<V> {
             }
         }
         self.len += 1;
+        self.key_bytes += key.len();
         None
     }
 
@@ -85,6 +92,7 @@ impl<V: Copy> KeyMap<V> {
             self.blocks.remove(&start);
         }
         self.len -= 1;
+        self.key_bytes -= key.len();
         Some(value)
     }
 

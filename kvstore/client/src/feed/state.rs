@@ -21,6 +21,9 @@ use crate::error::ClientError;
 use crate::key_value::{Header, KeyValue};
 use crate::page::{Page, Position};
 
+/// A feed with a limit has this much room for each key. A single key may have more than a megabyte.
+const AVERAGE_KEY_BYTES: usize = 256;
+
 /// A change from a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
@@ -134,7 +137,8 @@ impl FeedState {
     /// Processes the result of a step, and returns the events to send.
     pub(crate) fn handle(&mut self, input: Input) -> Vec<FeedEvent> {
         let events = self.process(input);
-        if self.delivered.len() > self.max_keys {
+        let max_bytes = self.max_keys.saturating_mul(AVERAGE_KEY_BYTES);
+        if self.delivered.len() > self.max_keys || self.delivered.key_bytes() > max_bytes {
             return vec![FeedEvent::TooManyKeys { limit: self.max_keys }];
         }
         events
