@@ -44,6 +44,31 @@ pub const fn limit(kind: Kind) -> usize {
 /// Maximum number of addresses of a node. No other cluster can use them.
 const MAX_NODE_ADDRESSES: usize = 64;
 
+/// Maximum number of CIDRs of a node.
+const MAX_NODE_CIDRS: usize = 256;
+/// Maximum sum of [`cidr_count`] per peer. A node with both address families has four.
+pub const MAX_CIDRS: usize = 4 * limit(Kind::Nodes);
+
+/// Maximum size of a copy. The local store refuses a request of more than 1.5 MiB, with all other changes in it.
+const MAX_COPY_BYTES: usize = (3 << 19) - (16 << 10);
+
+/// Returns how many entries a record needs in the agents' maps of CIDRs, if it is admitted. Policies need these maps, too.
+pub fn cidr_count(origin: &Origin, name: &RecordName, value: &[u8]) -> usize {
+    match name {
+        RecordName::Node(name) => {
+            let cidrs = Node::decode(origin, name, value).map_or(0, |node| cidrs_of(&node));
+            if cidrs > MAX_NODE_CIDRS { 0 } else { cidrs }
+        }
+        RecordName::Ip(ip) => usize::from(ip.covered() != IpPrefix::host(ip.covered().network())),
+        _ => 0,
+    }
+}
+
+/// Counts pod CIDRs and router addresses.
+fn cidrs_of(node: &Node) -> usize {
+    node.pod_cidrs().count() + node.addresses.len() - underlay_addresses(node).count()
+}
+
 /// Maximum total size of the records per peer. All of them are in memory, including refused ones.
 pub const fn limit_bytes(kind: Kind) -> usize {
     match kind {
@@ -120,7 +145,12 @@ pub fn admit(
             Ok(Admitted { host: pair.host_ip, ..Admitted::default() })
         }
         RecordName::Service(service) => {
-            admit_service(rules, is_node, ClusterService::decode(&rules.origin, service, value)?)
+            let admitted =
+                admit_service(rules, is_node, ClusterService::decode(&rules.origin, service, value)?)?;
+            let bytes = admitted.reduced.as_ref().map_or(value.len(), |(reduced, _)| reduced.len());
+            // Escapes can make a reduced copy six times as large. The limits of a peer count only the original.
+            let max_bytes = MAX_COPY_BYTES.min(2 * value.len() + 1024);
+            if bytes > max_bytes { Err(Refusal::LargeCopy { bytes, max_bytes }) } else { Ok(admitted) }
         }
         RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) => {
             Err(Refusal::Kind { kind: name.kind() })
@@ -159,6 +189,9 @@ fn admit_service(
 fn admit_node(rules: &AdmissionRules, node: &Node) -> Result<Admitted, Refusal> {
     if node.addresses.len() > MAX_NODE_ADDRESSES {
         return Err(Refusal::TooManyAddresses { addresses: node.addresses.len() });
+    }
+    if cidrs_of(node) > MAX_NODE_CIDRS {
+        return Err(Refusal::TooManyNodeCidrs { cidrs: cidrs_of(node) });
     }
     node.pod_cidrs().try_for_each(|range| rules.check_pod_range("AllocCIDR", &range))?;
 
@@ -264,6 +297,12 @@ pub enum Refusal {
     Record(#[from] RecordError),
     #[error("the node has {addresses} addresses, more than {MAX_NODE_ADDRESSES}")]
     TooManyAddresses { addresses: usize },
+    #[error("the node has {cidrs} CIDRs and router addresses, more than {MAX_NODE_CIDRS}")]
+    TooManyNodeCidrs { cidrs: usize },
+    #[error("the peer has more than {MAX_CIDRS} CIDRs and router addresses")]
+    TooManyCidrs,
+    #[error("the copy of the service would have {bytes} bytes, more than {max_bytes}")]
+    LargeCopy { bytes: usize, max_bytes: usize },
     #[error("{kind} are not copied from peers")]
     Kind { kind: Kind },
     #[error("{field} is {range}, which is not in the agreed pod CIDRs {agreed}")]
@@ -298,7 +337,11 @@ impl Refusal {
             Self::AddressInUse { .. } | Self::NodeInUse { .. } => "address_taken",
             Self::NodeInPodCidr { .. } => "node_among_pods",
             Self::NotAHost { .. } => "no_host_address",
-            Self::TooMany { .. } | Self::TooManyAddresses { .. } => "too_many",
+            Self::TooMany { .. }
+            | Self::TooManyAddresses { .. }
+            | Self::TooManyNodeCidrs { .. }
+            | Self::TooManyCidrs => "too_many",
+            Self::LargeCopy { .. } => "too_large",
             Self::InvalidKey => "invalid_key",
         }
     }

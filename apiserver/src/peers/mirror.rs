@@ -19,7 +19,9 @@ use bytes::Bytes;
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{KeyError, Keyspace, Kind, RecordName};
 
-use super::admission::{AdmissionRules, Admitted, KINDS, Refusal, admit, limit, limit_bytes};
+use super::admission::{
+    AdmissionRules, Admitted, KINDS, MAX_CIDRS, Refusal, admit, cidr_count, limit, limit_bytes,
+};
 
 /// Maximum number of refused records in [`Counts::refusals`], and one more line per exceeded limit.
 pub const MAX_LISTED_REFUSALS: usize = 20;
@@ -40,6 +42,9 @@ pub struct Mirror {
     refused: BTreeSet<(Kind, RecordName)>,
     /// Total size of the values in `records`.
     bytes: BTreeMap<Kind, usize>,
+    /// The [`cidr_count`] of the records that have one, and the sum.
+    cidrs: BTreeMap<RecordName, usize>,
+    total_cidrs: usize,
     /// Addresses of the admitted nodes, with the number of nodes that have each.
     nodes: BTreeMap<IpAddr, usize>,
     /// Likewise the hosts of the admitted pods. They need not be among `nodes`.
@@ -49,6 +54,8 @@ pub struct Mirror {
     invalid_keys: BTreeSet<String>,
     /// Number of records that were ignored because their kind exceeds its limit.
     overflow: BTreeMap<Kind, u64>,
+    /// Likewise because of [`MAX_CIDRS`].
+    cidr_overflow: u64,
     changes: u64,
 }
 
@@ -76,11 +83,14 @@ impl Mirror {
             records: BTreeMap::new(),
             refused: BTreeSet::new(),
             bytes: BTreeMap::new(),
+            cidrs: BTreeMap::new(),
+            total_cidrs: 0,
             nodes: BTreeMap::new(),
             hosts: BTreeMap::new(),
             node_changes: 0,
             invalid_keys: BTreeSet::new(),
             overflow: BTreeMap::new(),
+            cidr_overflow: 0,
             changes: 0,
         }
     }
@@ -99,6 +109,16 @@ impl Mirror {
             // The copy has the old value, which is outdated.
             return self.remove(&name);
         }
+        let cidrs = cidr_count(&self.rules.origin, &name, &value);
+        self.total_cidrs -= self.cidrs.remove(&name).unwrap_or_default();
+        if self.total_cidrs + cidrs > MAX_CIDRS {
+            self.cidr_overflow += 1;
+            return self.remove(&name);
+        }
+        if cidrs > 0 {
+            self.cidrs.insert(name.clone(), cidrs);
+            self.total_cidrs += cidrs;
+        }
         *bytes = new_bytes;
         self.check(name, value)
     }
@@ -115,6 +135,7 @@ impl Mirror {
         let removed = self.records.get_mut(&name.kind()).and_then(|records| records.remove(name));
         let Some(Record { value, result }) = removed else { return Vec::new() };
         *self.bytes.entry(name.kind()).or_default() -= value.len();
+        self.total_cidrs -= self.cidrs.remove(name).unwrap_or_default();
         self.refused.remove(&(name.kind(), name.clone()));
         self.node_changes += u64::from(name.kind() == Kind::Nodes);
         let Ok(admitted) = result else { return Vec::new() };
@@ -218,9 +239,11 @@ impl Mirror {
                 self.invalid_keys.iter().take(room).map(|key| format!("{key:?}: {}", Refusal::InvalidKey)),
             );
         }
-        for (kind, records) in &self.overflow {
-            let (limit, limit_bytes) = (limit(*kind), limit_bytes(*kind));
-            let refusal = Refusal::TooMany { kind: *kind, limit, limit_bytes };
+        let of_kinds = self.overflow.iter().map(|(kind, records)| {
+            (Refusal::TooMany { kind: *kind, limit: limit(*kind), limit_bytes: limit_bytes(*kind) }, *records)
+        });
+        let of_cidrs = (self.cidr_overflow > 0).then_some((Refusal::TooManyCidrs, self.cidr_overflow));
+        for (refusal, records) in of_kinds.chain(of_cidrs) {
             *counts.refused.entry(refusal.reason()).or_default() += records;
             counts.refusals.push(refusal.to_string());
         }
@@ -234,6 +257,7 @@ impl Mirror {
         let bytes = |kind| self.bytes.get(&kind).copied().unwrap_or_default();
         let has_room = |kind| len(kind) < limit(kind) / 10 * 9 && bytes(kind) < limit_bytes(kind) / 10 * 9;
         self.overflow.keys().any(|kind| has_room(*kind))
+            || (self.cidr_overflow > 0 && self.total_cidrs < MAX_CIDRS / 10 * 9)
     }
 
     /// Checks a record and stores it with the result. Returns the changes of the copy.

@@ -184,6 +184,51 @@ fn the_number_of_records_is_limited() {
     assert!(mirror.needs_relist(), "there is room for the ignored records");
 }
 
+/// Each CIDR has an entry in a map of all agents. Pods do not start while their policies find no room there.
+#[test]
+fn the_number_of_cidrs_is_limited() {
+    let mut mirror = mirror();
+    let with_cidrs = |index: usize, cidrs: usize| {
+        let mut node = node(&format!("n{index}"), "172.30.2.1", "10.2.1.0/24");
+        let cidr = |number| format!("10.2.{}.{}/32", number / 256, number % 256).parse().unwrap();
+        node.ipv4_pod_cidrs = (0..cidrs).map(cidr).collect();
+        (lyon().origin.keyspace.key(&node.record_name()), Bytes::from(node.encode(&lyon().origin)))
+    };
+    let mut is_copied =
+        |(key, value): (String, Bytes)| matches!(mirror.upsert(&key, value)[..], [Write::Put { .. }]);
+    assert!(!is_copied(with_cidrs(0, 257)));
+    let fit = MAX_CIDRS / 200;
+    assert!((1..=fit).all(|index| is_copied(with_cidrs(index, 200))));
+    assert!(!is_copied(with_cidrs(fit + 1, 1)) && !is_copied(pod_record("10.2.200.0/24", LYON_IDENTITY)));
+    assert!(is_copied(pod_record("10.2.200.1", LYON_IDENTITY)), "an address is not in that map");
+    assert!(is_copied(with_cidrs(1, 199)) && is_copied(with_cidrs(fit + 1, 1)));
+    assert_eq!(mirror.counts().refused, [("too_many", 3)].into());
+    assert!(!mirror.needs_relist());
+    for index in 1..fit / 5 {
+        mirror.delete(&with_cidrs(index, 0).0);
+    }
+    assert!(mirror.needs_relist(), "there is room for the ignored records");
+}
+
+/// The local store would refuse the copy, and all later changes of the peer would wait for it.
+#[test]
+fn a_service_with_a_copy_that_is_too_large_is_refused() {
+    let with_label = |backends: &[&str], text: &str| {
+        let mut service = service(backends);
+        service.labels.insert("note".to_owned(), "TEXT".to_owned());
+        let value = String::from_utf8(service.encode(&lyon().origin)).unwrap();
+        Bytes::from(value.replace("TEXT", text))
+    };
+    let (key, _) = service_record(&[]);
+    let almost_the_limit = with_label(&["10.2.1.7"], &"x".repeat((3 << 19) - 1024));
+    let grows_with_escapes = with_label(&["10.2.1.7", "192.0.2.1"], &"<".repeat(10_000));
+    for value in [almost_the_limit, grows_with_escapes] {
+        let mut mirror = mirror();
+        assert!(mirror.upsert(&key, value).is_empty());
+        assert!(mirror.counts().refusals[0].contains("the copy of the service would have"));
+    }
+}
+
 #[test]
 fn the_total_size_of_records_is_limited() {
     let mut mirror = mirror();
