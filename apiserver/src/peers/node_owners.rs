@@ -10,6 +10,7 @@
 //! record: a node may register again, or the peer may rebuild its store. Otherwise another peer that always publishes the
 //! address would get it in this moment, and then keep it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -21,6 +22,9 @@ use super::admission::underlay_addresses;
 
 /// How long a peer keeps an address that it has withdrawn. It is enough to install and reboot a node.
 const HOLD_TIME: Duration = Duration::from_mins(10);
+
+/// Withdrawn addresses that a peer keeps. Otherwise it could fill the memory with new ones.
+const MAX_WITHDRAWN: usize = 10_000;
 
 /// The node addresses of all peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,6 +58,7 @@ impl NodeOwners {
             (!is_over).then(|| (*address, Owner { peer: owner.peer.clone(), withdrawn }))
         });
         let mut owners: BTreeMap<_, _> = kept.collect();
+        release_oldest(&mut owners);
         for (peer, nodes) in claims {
             for address in nodes {
                 owners.entry(*address).or_insert_with(|| Owner { peer: peer.clone(), withdrawn: None });
@@ -66,6 +71,19 @@ impl NodeOwners {
     pub fn is_update_due(&self, now: Instant) -> bool {
         let mut withdrawn = self.0.values().filter_map(|owner| owner.withdrawn);
         withdrawn.any(|since| now.duration_since(since) >= HOLD_TIME)
+    }
+}
+
+/// Releases the withdrawn addresses of each peer beyond [`MAX_WITHDRAWN`].
+fn release_oldest(owners: &mut BTreeMap<IpAddr, Owner>) {
+    let withdrawn =
+        owners.iter().filter_map(|(address, owner)| Some((&owner.peer, Reverse(owner.withdrawn?), *address)));
+    let mut withdrawn: Vec<_> = withdrawn.collect();
+    withdrawn.sort_unstable();
+    let oldest = withdrawn.chunk_by(|a, b| a.0 == b.0).flat_map(|of_peer| of_peer.iter().skip(MAX_WITHDRAWN));
+    let oldest: Vec<_> = oldest.map(|(.., address)| *address).collect();
+    for address in oldest {
+        owners.remove(&address);
     }
 }
 
@@ -87,6 +105,21 @@ pub(crate) async fn copied_nodes(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_peer_that_changes_its_addresses_all_the_time_keeps_only_the_last_ones() {
+        let [lyon, nice] = ["lyon", "nice"].map(|name| ClusterName::new(name).unwrap());
+        let address = |number: usize| IpAddr::from(u32::try_from(number).unwrap().to_be_bytes());
+        let (start, of_nice) = (Instant::now(), IpAddr::from([172, 30, 3, 1]));
+        let mut owners = NodeOwners::default().update(&[(nice.clone(), [of_nice].into())].into(), start);
+        for (round, seconds) in (0..4).zip(1..) {
+            let of_lyon = (round * MAX_WITHDRAWN..(round + 1) * MAX_WITHDRAWN).map(address).collect();
+            let claims = [(lyon.clone(), of_lyon), (nice.clone(), BTreeSet::new())];
+            owners = owners.update(&claims.into(), start + Duration::from_secs(seconds));
+        }
+        assert!(owners.of(&lyon).eq((2 * MAX_WITHDRAWN..4 * MAX_WITHDRAWN).map(address)));
+        assert_eq!(owners.get(of_nice), Some(&nice));
+    }
 
     #[test]
     fn the_first_peer_keeps_an_address_for_some_time_after_it_has_withdrawn_it() {
