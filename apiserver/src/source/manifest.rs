@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::de::IgnoredAny;
 use tracing::debug;
 
 use super::document::Document;
@@ -41,6 +42,21 @@ struct Header {
     api_version: Option<String>,
     kind: Option<String>,
     metadata: Option<Metadata>,
+    /// Of a Helm chart. No object has this field.
+    name: Option<IgnoredAny>,
+}
+
+impl Header {
+    /// Whether it is from a file of Helm or Kustomize, and not from an incomplete object.
+    fn is_of_other_tool(&self) -> bool {
+        let has_name = self.metadata.as_ref().is_some_and(|metadata| metadata.name.is_some());
+        match (&self.api_version, &self.kind) {
+            (Some(_), Some(_)) => false,
+            (Some(_), None) => self.name.is_some() && !has_name,
+            (None, Some(kind)) => !is_supported(kind) && !kind.ends_with("List"),
+            (None, None) => !has_name,
+        }
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -103,8 +119,7 @@ fn declared_as<'a>(
         Ok(header) => header,
         Err(error) => return vec![Err(error)],
     };
-    if header.api_version.is_none() && header.kind.is_none() && header.metadata.is_none() && default.is_none()
-    {
+    if default.is_none() && header.is_of_other_tool() {
         return Vec::new();
     }
     let metadata = header.metadata.unwrap_or_default();

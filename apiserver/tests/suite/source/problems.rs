@@ -292,8 +292,17 @@ fn a_missing_directory_is_an_error() {
 
 #[test]
 fn files_of_helm_and_kustomize_are_ignored() {
-    for text in ["replicaCount: 3\nimage: {repository: web}\n", "resources: [pods.yaml]\n"] {
+    for text in [
+        "replicaCount: 3\nimage: {repository: web}\n",
+        "kind: DaemonSet\nmetadata: {labels: {team: shop}}\n",
+        "apiVersion: v2\nname: shop\nversion: 1.0.0\n",
+        "resources: [pods.yaml]\n",
+        "kind: Kustomization\nmetadata: {name: shop}\n",
+    ] {
         let checked = check(text);
         assert!(checked.problems.is_empty() && checked.objects.is_complete, "{checked:?}");
+    }
+    for half_copied in ["apiVersion: v1\n", "kind: Pod\n", "metadata: {name: cart}\n"] {
+        assert!(!check(half_copied).objects.is_complete, "{half_copied}");
     }
 }
