@@ -58,6 +58,11 @@ impl Brake {
         false
     }
 
+    /// The result of the last call of [`Brake::holds`].
+    pub(crate) const fn is_holding(&self) -> bool {
+        self.since.is_some()
+    }
+
     /// Ends the delay. Without missing objects, it does nothing.
     pub(crate) fn release(&mut self) {
         self.is_released = self.since.is_some();

@@ -12,7 +12,7 @@
 //! - A file that is unreadable, invalid or empty keeps its earlier objects. An invalid object keeps its last
 //!   valid version. Deleting a file deletes its objects, unless it was the only file: then the directory may
 //!   not be mounted.
-//! - If many objects are missing at once, they stay for 30 seconds: the directory may be half copied.
+//! - If many objects are missing at once, or within ten seconds, they stay for 30 seconds: the directory may be half copied.
 //! - While the earlier content of a broken file is unknown, the objects are not
 //!   [complete](Objects::is_complete), and nothing is deleted from the store.
 //!
@@ -41,7 +41,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::brake::{Brake, PruneRequests};
+use crate::brake::PruneRequests;
 use crate::objects::{LatestObjects, Objects};
 pub use annotation::{AnnotatedFile, AnnotationError, annotate};
 use directory::ManifestDir;
@@ -50,7 +50,7 @@ pub use kubernetes::{
     LoadBalancerAssigner, assign_node_cidrs, check_availability, connect as connect_kubernetes,
     report_service_policies,
 };
-use missing_objects::{HELD, keep_missing, removals};
+use missing_objects::{DirectoryBrake, HELD};
 pub use policies::{PolicyManifest, PolicyManifests, UnreadableManifest};
 pub use problem::{Position, Problem};
 pub use scan::DirectoryError;
@@ -114,7 +114,7 @@ impl Source {
         let watcher = DirectoryWatcher {
             dir,
             manifests,
-            brake: Brake::default(),
+            brake: DirectoryBrake::default(),
             objects,
             problems,
             prune: prune.subscribe(),
@@ -151,7 +151,7 @@ impl Source {
 struct DirectoryWatcher {
     dir: PathBuf,
     manifests: ManifestDir,
-    brake: Brake,
+    brake: DirectoryBrake,
     objects: watch::Sender<Option<Arc<Objects>>>,
     problems: watch::Sender<Problems>,
     prune: watch::Receiver<u64>,
@@ -192,15 +192,12 @@ impl DirectoryWatcher {
                 (objects, problems)
             }
         };
-        if let Some(known) = self.objects.borrow().as_deref() {
-            let removed = removals(known, &objects);
-            if self.brake.holds(removed, Instant::now().into_std()) {
-                let missing: usize = removed.iter().map(|removal| removal.missing).sum();
-                let message =
-                    format!("{missing} objects are missing all at once, the directory may be half copied");
-                problems.push(Problem::of_source(message, HELD));
-                keep_missing(known, &mut objects);
-            }
+        if let Some(known) = &*self.objects.borrow()
+            && let Some(missing) = self.brake.hold(known, &mut objects, Instant::now().into_std())
+        {
+            let message =
+                format!("{missing} objects are missing all at once, the directory may be half copied");
+            problems.push(Problem::of_source(message, HELD));
         }
         self.problems.send_if_modified(|known| {
             let is_new = **known != *problems;
