@@ -172,10 +172,10 @@ pub enum Problem {
     )]
     TooManyPeers { policy: NamespacedName, cluster: ClusterName, limit: usize },
     #[error(
-        "policy {policy} needs more than {limit} addresses of cluster {cluster} for a port name: the rule allows none of them, or \
-         denies all their ports; use the number of the port, or select fewer pods"
+        "policy {policy} needs more than {addresses} addresses or {ports} ports of cluster {cluster} for a port name: the rule \
+         allows none of them, or denies all their ports; use the number of the port, or select fewer pods"
     )]
-    TooManyReceivers { policy: NamespacedName, cluster: ClusterName, limit: usize },
+    TooManyReceivers { policy: NamespacedName, cluster: ClusterName, addresses: usize, ports: usize },
     #[error("labels of pod {pod} with identity {identity} are not known: its new connections are blocked")]
     UnknownLabels { pod: NamespacedName, identity: u32 },
     #[error("pod {pod} has no network: there is no record of it in this cluster")]

@@ -49,6 +49,8 @@ struct ClusterPorts {
     by_name: BTreeMap<String, BTreeMap<NumericIdentity, Ports>>,
     /// Whether some are [`Ports::ByAddress`].
     has_addresses: bool,
+    /// Number of the ports that are [`Ports::Same`].
+    count: usize,
 }
 
 /// The ports that the pods of an identity have under one name.
@@ -133,6 +135,11 @@ impl Receivers {
         by_identity.any(|identities| identities.contains_key(&identity))
     }
 
+    /// Number of the ports in a cluster that do not depend on addresses.
+    pub(super) fn count(&self, cluster: &ClusterName) -> usize {
+        self.clusters.get(cluster).map_or(0, |ports| ports.count)
+    }
+
     /// Whether rules depend on the addresses of the pods in a cluster.
     pub(super) fn has_addresses(&self, cluster: &ClusterName) -> bool {
         self.clusters.get(cluster).is_some_and(|ports| ports.has_addresses)
@@ -158,13 +165,16 @@ impl PolicyContext<'_> {
         // A policy can have more names than all pods together.
         let used: BTreeSet<&str> =
             pods.iter().flat_map(|(_, ports)| *ports).map(|port| port.name.as_str()).collect();
-        let mut found = ClusterPorts { by_name: BTreeMap::new(), has_addresses: false };
+        let mut found = ClusterPorts { by_name: BTreeMap::new(), has_addresses: false, count: 0 };
         for (name, by_address) in used.into_iter().filter_map(|name| names.get_key_value(name)) {
             let mut ports = ports_by_identity(name, *by_address, &pods);
             if ports.values().any(|ports| matches!(ports, Ports::ByAddress(_))) {
                 self.add_addresses(cluster, records, name, &mut ports);
                 found.has_addresses = true;
             }
+            let same =
+                ports.values().map(|ports| if let Ports::Same(ports) = ports { ports.len() } else { 0 });
+            found.count += same.sum::<usize>();
             found.by_name.insert(name.clone(), ports);
         }
         (!found.by_name.is_empty()).then_some(found)

@@ -16,9 +16,13 @@ use super::{MAX_ADDRESSES, PolicyContext};
 use crate::Problem;
 use crate::records::Records;
 
-/// A pod that a rule has to name by its address.
+/// Ports in another cluster that one rule may need. A pod can have any number of them under one name.
+const MAX_PORTS: usize = 4 * MAX_ADDRESSES;
+
+/// Pods that a rule applies to.
 struct Receiver<'a> {
-    address: IpAddr,
+    /// `None` for all pods with the identity.
+    address: Option<IpAddr>,
     identity: NumericIdentity,
     ports: &'a BTreeSet<NamedPort>,
 }
@@ -38,21 +42,16 @@ impl PolicyContext<'_> {
         let keys_of = |ports| named_ports::named(&rule.port_names, ports).flat_map(named_port);
         let mut found = Vec::new();
         for (cluster, records) in self.all_records() {
-            for (identity, labels, ports) in with_names_of(rule, cluster, records, receivers) {
-                if let Ports::Same(ports) = ports
-                    && self.is_peer(rule, identity, labels, None)
-                {
-                    found.extend(keys_of(ports).map(|key| to(identity.0, key)));
-                }
-            }
-            let by_address = self.by_address(rule, cluster, records, receivers);
-            if self.allows_so_many(cluster, &by_address) {
-                for Receiver { address, ports, .. } in by_address {
-                    let Some(cidr) = cidr_identities.get(IpPrefix::host(address)) else { continue };
-                    found.extend(keys_of(ports).map(|key| to(block_identity(cidr), key)));
+            let selected = self.selected(rule, cluster, records, receivers);
+            if self.allows_so_many(cluster, &selected) {
+                for Receiver { address, identity, ports } in selected {
+                    let of_address =
+                        |address| cidr_identities.get(IpPrefix::host(address)).map(block_identity);
+                    let Some(peer) = address.map_or(Some(identity.0), of_address) else { continue };
+                    found.extend(keys_of(ports).map(|key| to(peer, key)));
                 }
             } else if rule.deny {
-                let identities: BTreeSet<_> = by_address.iter().map(|receiver| receiver.identity).collect();
+                let identities: BTreeSet<_> = selected.iter().map(|receiver| receiver.identity).collect();
                 found.extend(identities.into_iter().map(|identity| to(identity.0, PolicyKey::default())));
             }
         }
@@ -68,16 +67,20 @@ impl PolicyContext<'_> {
     ) -> (Vec<IpPrefix>, Option<Problem>) {
         let (mut addresses, mut problem) = (Vec::new(), None);
         for rule in policy.egress.iter().flatten().filter(|rule| !rule.port_names.is_empty()) {
-            for (cluster, records) in self.all_records() {
-                let by_address = self.by_address(rule, cluster, records, receivers);
-                if self.allows_so_many(cluster, &by_address) {
-                    addresses.extend(by_address.iter().map(|receiver| IpPrefix::host(receiver.address)));
+            let may_matter =
+                |cluster| receivers.has_addresses(cluster) || receivers.count(cluster) > MAX_PORTS;
+            for (cluster, records) in self.all_records().filter(|(cluster, _)| may_matter(cluster)) {
+                let selected = self.selected(rule, cluster, records, receivers);
+                if self.allows_so_many(cluster, &selected) {
+                    addresses
+                        .extend(selected.iter().filter_map(|receiver| receiver.address).map(IpPrefix::host));
                 } else {
                     let (policy, cluster) = (name.clone(), cluster.clone());
                     problem.get_or_insert(Problem::TooManyReceivers {
                         policy,
                         cluster,
-                        limit: MAX_ADDRESSES,
+                        addresses: MAX_ADDRESSES,
+                        ports: MAX_PORTS,
                     });
                 }
             }
@@ -85,8 +88,8 @@ impl PolicyContext<'_> {
         (addresses, problem)
     }
 
-    /// The pods of a cluster that a rule applies to, and that their identities do not tell apart.
-    fn by_address<'r>(
+    /// The pods of a cluster that a rule applies to.
+    fn selected<'r>(
         &self,
         rule: &PolicyRule,
         cluster: &ClusterName,
@@ -94,20 +97,26 @@ impl PolicyContext<'_> {
         receivers: &'r Receivers,
     ) -> Vec<Receiver<'r>> {
         let mut found = Vec::new();
-        if receivers.has_addresses(cluster) {
-            for (identity, labels, ports) in with_names_of(rule, cluster, records, receivers) {
-                let Ports::ByAddress(addresses) = ports else { continue };
-                let peers = addresses
-                    .iter()
-                    .filter(|(address, _)| self.is_peer(rule, identity, labels, Some(**address)));
-                found.extend(peers.map(|(address, ports)| Receiver { address: *address, identity, ports }));
+        for (identity, labels, ports) in with_names_of(rule, cluster, records, receivers) {
+            let receiver = |(address, ports)| {
+                self.is_peer(rule, identity, labels, address).then_some(Receiver { address, identity, ports })
+            };
+            match ports {
+                Ports::Same(ports) => found.extend(receiver((None, ports))),
+                Ports::ByAddress(addresses) => {
+                    found.extend(
+                        addresses.iter().map(|(address, ports)| (Some(*address), ports)).filter_map(receiver),
+                    );
+                }
             }
         }
         found
     }
 
     fn allows_so_many(&self, cluster: &ClusterName, receivers: &[Receiver<'_>]) -> bool {
-        *cluster == self.local.cluster || receivers.len() <= MAX_ADDRESSES
+        let addresses = receivers.iter().filter(|receiver| receiver.address.is_some()).count();
+        let ports: usize = receivers.iter().map(|receiver| receiver.ports.len()).sum();
+        *cluster == self.local.cluster || (addresses <= MAX_ADDRESSES && ports <= MAX_PORTS)
     }
 
     /// Whether a rule applies to a pod. `address` is `None` if it makes no difference.

@@ -178,6 +178,35 @@ fn a_peer_with_many_ports_by_address_affects_only_rules_for_its_pods() {
     assert_eq!(result_of(vec![PolicyRule::default(), to_http(None, true)]), ([false, false], true));
 }
 
+#[test]
+fn a_peer_with_many_ports_under_one_name_affects_only_rules_for_its_pods() {
+    let to_http = PolicyRule {
+        ports: Some(Vec::new()),
+        port_names: vec![PortName { protocol: Protocol::Tcp, name: "http".to_owned() }],
+        ..PolicyRule::default()
+    };
+    let mut mesh = mesh_of(&[(0, None), (0, None), (1, Some(80)), (1, Some(80))], &[]);
+    put(&mut mesh, &policy("shop/p", &Policy { egress: Some(vec![to_http]), ..Policy::default() })).unwrap();
+    for number in 0..20 {
+        let port =
+            |port| NamedPort { name: "http".to_owned(), port: port_number(port), protocol: Protocol::Tcp };
+        let (key, value) = records(4, (0, None)).remove(0);
+        let mut pair =
+            IpIdentityPair::decode(&origin("b"), IpOrPrefix::address(ip(PODS[4].0)), &value).unwrap();
+        let address = format!("10.2.1.{}", 100 + number);
+        (pair.ip, pair.identity) =
+            (IpOrPrefix::address(ip(&address)), NumericIdentity(identity("b", number)));
+        pair.named_ports = (1..=1_000).map(port).collect();
+        put(&mut mesh, &identity_record("b", number, &[("app", &format!("app{number}"))])).unwrap();
+        put(&mut mesh, &(key.replace(PODS[4].0, &address), pair.encode())).unwrap();
+    }
+    let content = mesh.desired();
+    let set = content.endpoints[&address("10.1.1.10")].egress;
+    let peers = [(identity("a", 1), ip("10.1.2.10")), (identity("b", 0), ip("10.2.1.100"))];
+    assert_eq!(peers.map(|peer| map_allows_at(&content, set, peer, 6, 80)), [true, false]);
+    assert!(matches!(mesh.problems()[..], [Problem::TooManyReceivers { .. }]), "{:?}", mesh.problems());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
