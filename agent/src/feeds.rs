@@ -3,10 +3,14 @@
 //! Each feed is a task. When the reconciler's queue is full, the feed waits, which slows down the store's
 //! stream.
 
+mod kept_records;
+
 use std::future::pending;
 
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use tokio::sync::mpsc;
+
+use self::kept_records::KeptRecords;
 
 /// Health reports of other nodes are missing on purpose: each node probes the others itself.
 pub(crate) const PREFIXES: [&str; 6] = [
@@ -27,10 +31,13 @@ pub(crate) type NumberedEvent = (usize, FeedEvent);
 /// Sends the events of feed `number` to the reconciler.
 pub(crate) async fn run(client: KvClient, number: usize, events: mpsc::Sender<NumberedEvent>) {
     let mut feed = client.feed(PREFIXES[number]);
+    let mut kept = KeptRecords::default();
     while let Some(event) = feed.next().await {
-        if events.send((number, event)).await.is_err() {
-            // The reconciler has ended. Its error has to be the first that the agent sees.
-            return pending().await;
+        for event in kept.filter(event) {
+            if events.send((number, event)).await.is_err() {
+                // The reconciler has ended. Its error has to be the first that the agent sees.
+                return pending().await;
+            }
         }
     }
 }

@@ -57,6 +57,7 @@ use self::shared_records::RecordCopier;
 use self::shared_view::SharedWatcher;
 use self::state::{PeerState, Phase};
 use self::watcher::PeerWatcher;
+pub(crate) use self::watcher::mirrored_config;
 use crate::addresses::{Addresses, AddressesByCluster, ClusterCidrs};
 use crate::objects::LatestObjects;
 use crate::pki::store_name;

@@ -113,6 +113,33 @@ fn no_request_fails_while_a_cluster_rebuilds_its_store() {
     }
 }
 
+/// The apiserver admits its agents after 30 seconds, without the records of the other cluster.
+#[test]
+fn a_cluster_without_an_apiserver_still_serves_one_that_has_lost_its_store() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut mesh = connected("kept");
+    for node in ["a1", "a2", "a3"] {
+        mesh.a.kill_replica(node).unwrap();
+    }
+    let service = mesh.web_service("b").unwrap()[0];
+    let load = mesh.start_load(mesh.b.pod("client-b2").unwrap().host(), service).unwrap();
+    let start = SystemTime::now();
+    wait_until_both_answer(&load, start, MIN_REQUESTS);
+    mesh.b.lose_store().unwrap();
+    wait_until("the agents to have read the new store", || {
+        let nodes = mesh.status("b").unwrap()["nodes"].take();
+        let has_read = |node: &Value| node["reporting"] == true && node["syncedPeers"][0].is_null();
+        nodes.as_array().is_some_and(|nodes| !nodes.is_empty() && nodes.iter().all(has_read))
+    });
+    // Each prefix is listed on its own.
+    wait_until_both_answer(&load, SystemTime::now(), 6 * MIN_REQUESTS);
+    wait_until_both_answer(&load, SystemTime::now(), MIN_REQUESTS);
+    let requests = load.requests().unwrap().since(start);
+    assert_eq!(requests.failed(), 0, "{requests}");
+}
+
 #[test]
 fn clusters_can_be_disconnected_and_connected_again() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {

@@ -8,6 +8,7 @@
 //! - The mark is in the store. An apiserver that was killed continues where it stopped.
 //! - Agents and peers delete what a complete list lacks, so they are admitted only to complete records. Until
 //!   then, agents keep their maps and traffic goes on.
+//! - Agents do not wait long for a peer that does not respond. They keep its records (`lost_caches`).
 //! - Peers are admitted before agents: two clusters that are rebuilt at the same time wait for each other.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,8 @@ use std::time::Duration;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, Write};
 use landbridge_kvstore_schema::{
-    Area, ClusterName, Identity, Keyspace, Label, LandbridgeKey, NumericIdentity, Origin, Peer, RecordName,
+    Area, ClusterId, ClusterName, Identity, Keyspace, Label, LandbridgeKey, LandbridgeRecord,
+    NumericIdentity, Origin, Peer, RecordName, cluster_config_key, lost_cache_key,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -25,6 +27,7 @@ use tracing::{info, warn};
 use super::documents::Document;
 use crate::addresses::comma_separated;
 use crate::peers::admission::KINDS;
+use crate::peers::mirrored_config;
 use crate::store::{RecordView, wait_for_records};
 use crate::users::Admission;
 
@@ -70,7 +73,7 @@ pub(super) async fn restore(
     let records: Vec<_> = records.chain(last_identity(origin, copies)).collect();
     let count = records.len();
     let put = |(key, value): (String, String)| Write::Put { key, value: value.into_bytes() };
-    store.apply(records.into_iter().map(put).collect()).await?;
+    store.apply(records.into_iter().map(put).chain(lost_caches(origin, copies)).collect()).await?;
     store.put(&mark(), PUBLISHING, None).await?;
     if count == 0 {
         warn!(
@@ -81,6 +84,18 @@ pub(super) async fn restore(
         info!(records = count, "the store was empty, restored identities, peers and allocations");
     }
     Ok(())
+}
+
+/// Tells agents to keep the records of each peer until they are copied again. Its pods may serve while its apiserver is down.
+fn lost_caches(origin: &Origin, copies: &BTreeMap<String, Document>) -> Vec<Write> {
+    let writes = |(key, value): (&String, &String)| {
+        let name = ClusterName::new(key.strip_prefix(Peer::prefix().as_str())?).ok()?;
+        let id = Peer::decode(key, value.as_bytes()).ok()?.id;
+        let id = ClusterId::new(id.into(), origin.cluster_id.max_clusters()).ok()?;
+        let config = Write::Put { key: cluster_config_key(&name), value: mirrored_config(id).encode() };
+        Some([config, Write::Put { key: lost_cache_key(&name), value: Vec::new() }])
+    };
+    copies.values().flatten().filter_map(writes).flatten().collect()
 }
 
 /// An unused identity above all copied ones.
@@ -186,7 +201,7 @@ impl Missing {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_kvstore_schema::{ClusterId, MaxClusters};
+    use landbridge_kvstore_schema::MaxClusters;
 
     use super::*;
 

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
     Area, CLUSTER_CONFIG_PREFIX, ClusterName, Drains, KeyPrefix, Keyspace, Kind, LandbridgeKey, WantedLabels,
-    certificate_request_key, cluster_config_key, signed_certificate_key, synced_prefix,
+    certificate_request_key, cluster_config_key, lost_cache_key, signed_certificate_key, synced_prefix,
 };
 use tracing::info;
 
@@ -44,6 +44,7 @@ pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
         let prefix: KeyPrefix = keyspace.watch_prefix(kind);
         records += local_store.delete_prefix(prefix.as_str()).await?;
     }
+    local_store.delete(&lost_cache_key(peer)).await?;
     for key in [
         Drains::copy_key(peer),
         WantedLabels::copy_key(peer),

@@ -24,12 +24,13 @@ use std::time::{Duration, SystemTime};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, Creation, FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
-    ClusterConfig, ClusterName, Keyspace, cluster_config_key, rfc3339, synced_prefix,
+    ClusterConfig, ClusterName, Keyspace, cluster_config_key, lost_cache_key, rfc3339, synced_prefix,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{info, warn};
 
+pub(crate) use self::records::mirrored_config;
 use self::records::{ListState, PeerRecords, TooManyRecords};
 use super::admission::{AdmissionRules, KINDS};
 use super::mirror::Mirror;
@@ -352,6 +353,7 @@ impl PeerWatcher {
         if count > 0 {
             self.local_store.apply(writes).await?;
         }
+        self.local_store.delete(&lost_cache_key(&self.name)).await?;
         for kind in KINDS {
             let now = rfc3339(SystemTime::now());
             let created = self.local_store.create(&keyspace.canary(kind), now, None).await?;

@@ -17,7 +17,8 @@ pub use identity::{Identity, IdentityScope, NumericIdentity};
 pub use ip::{IpIdentityPair, NamedPort};
 pub use key::{
     CLUSTER_CONFIG_PREFIX, Canary, HEARTBEAT, KeyError, KeyPrefix, Keyspace, Kind, Layout, RecordName,
-    cluster_config_key, cluster_of_config_key, heartbeat_prefix, synced_prefix,
+    cluster_config_key, cluster_of_config_key, cluster_of_lost_cache_key, heartbeat_prefix, lost_cache_key,
+    synced_prefix,
 };
 pub use labels::{CLUSTER_LABEL, InvalidLabel, Label, Labels, LabelsError};
 pub use node::{AddressType, Node, NodeAddress};

@@ -37,7 +37,8 @@ pub use cilium::{
     ClusterService, EndpointSlicesExportMode, HEARTBEAT, Identity, IdentityScope, InvalidLabel,
     IpIdentityPair, KeyError, KeyPrefix, Keyspace, Kind, Label, Labels, LabelsError, Layout, NamedPort, Node,
     NodeAddress, NumericIdentity, Ports, Protocol, RecordName, ServicePort, Zone, cluster_config_key,
-    cluster_of_config_key, heartbeat_prefix, rfc3339, synced_prefix,
+    cluster_of_config_key, cluster_of_lost_cache_key, heartbeat_prefix, lost_cache_key, rfc3339,
+    synced_prefix,
 };
 pub use cluster::{ClusterId, ClusterName, InvalidClusterId, InvalidClusterName, MaxClusters, Origin};
 pub use excerpt::Excerpt;

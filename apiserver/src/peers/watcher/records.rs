@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use futures_util::FutureExt;
 use landbridge_kvstore_client::{Feed, FeedEvent, Write};
-use landbridge_kvstore_schema::{Capabilities, ClusterConfig, EndpointSlicesExportMode};
+use landbridge_kvstore_schema::{Capabilities, ClusterConfig, ClusterId, EndpointSlicesExportMode};
 
 use super::super::mirror::{Counts, Mirror};
 
@@ -48,7 +48,7 @@ impl PeerRecords {
     pub(super) fn new(mirror: Mirror, config: &ClusterConfig) -> Self {
         Self {
             mirror,
-            config: mirrored_config(config).encode(),
+            config: mirrored_config(config.id).encode(),
             pending: Vec::new(),
             revision: 0,
             list: ListState::Incomplete,
@@ -138,13 +138,13 @@ impl PeerRecords {
 /// Returns the peer's config for agents of this cluster.
 ///
 /// It says that the records are cached, and are of the copied kinds only.
-fn mirrored_config(config: &ClusterConfig) -> ClusterConfig {
+pub(crate) fn mirrored_config(id: ClusterId) -> ClusterConfig {
     ClusterConfig {
-        id: config.id,
+        id,
         capabilities: Capabilities {
             synced_canaries: true,
             cached: true,
-            max_connected_clusters: config.capabilities.max_connected_clusters,
+            max_connected_clusters: id.max_clusters().get().into(),
             service_exports_enabled: None,
             endpoint_slices_export_mode: EndpointSlicesExportMode::ServicesOnly,
         },

@@ -66,6 +66,20 @@ pub fn synced_prefix(cluster: &ClusterName) -> KeyPrefix {
     KeyPrefix(format!("{SYNCED_PREFIX}{cluster}/"))
 }
 
+/// Key that says that the cache has lost the records of `cluster`, and has not got them again. Cilium has no such key.
+///
+/// It is among the cached records, so that a reader gets it with the list that lacks them.
+pub fn lost_cache_key(cluster: &ClusterName) -> String {
+    format!("{LOST_CACHE_PREFIX}{cluster}")
+}
+
+/// Returns the cluster of a [`lost_cache_key`].
+pub fn cluster_of_lost_cache_key(key: &str) -> Option<&str> {
+    key.strip_prefix(LOST_CACHE_PREFIX)
+}
+
+const LOST_CACHE_PREFIX: &str = "cilium/cache/landbridge-lost/";
+
 /// A prefix of keys to list or watch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KeyPrefix(String);
