@@ -16,6 +16,7 @@ pub mod admission;
 pub mod compatibility;
 mod endpoints;
 pub mod key_files;
+mod last_response;
 pub mod mirror;
 pub mod node_owners;
 mod pace;
@@ -47,6 +48,7 @@ pub(crate) use self::purge::mirrored_clusters;
 
 use self::admission::AdmissionRules;
 use self::endpoints::EndpointUpdater;
+use self::last_response::LastResponse;
 use self::node_owners::NodeOwners;
 pub(crate) use self::node_owners::copied_nodes;
 use self::pace::Pace;
@@ -372,6 +374,12 @@ impl PeerWatchers {
                     may_write: self.may_write.subscribe(),
                     state: state_sender.clone(),
                 };
+                let last_response = LastResponse {
+                    peer: name.clone(),
+                    local_store: self.context.local_store.clone(),
+                    may_write: self.may_write.subscribe(),
+                    state: state_sender.clone(),
+                };
                 let watcher = PeerWatcher {
                     name: name.clone(),
                     peer_store: client,
@@ -395,6 +403,7 @@ impl PeerWatchers {
                 };
                 tokio::spawn(async {
                     tokio::join!(
+                        last_response.run(),
                         watcher.run(),
                         shared_watcher.run(),
                         copier.run(),

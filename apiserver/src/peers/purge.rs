@@ -16,6 +16,8 @@ use landbridge_kvstore_schema::{
 };
 use tracing::info;
 
+use super::last_response::last_response_key;
+
 /// Part of the mark's key. Stores already contain it, so it keeps its older word.
 const MARK: &str = "draining";
 
@@ -45,6 +47,7 @@ pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
         records += local_store.delete_prefix(prefix.as_str()).await?;
     }
     local_store.delete(&lost_cache_key(peer)).await?;
+    local_store.delete(&last_response_key(peer)).await?;
     for key in [
         Drains::copy_key(peer),
         WantedLabels::copy_key(peer),

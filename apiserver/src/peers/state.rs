@@ -62,6 +62,13 @@ impl PeerState {
         }
     }
 
+    /// Notes that the outage has begun before the watcher, unless the peer has responded since.
+    pub(super) fn extend_outage(&mut self, last_response: Instant) {
+        if let (None, Some(outage)) = (self.last_response, &mut self.outage) {
+            (self.last_response, outage.since) = (Some(last_response), last_response);
+        }
+    }
+
     /// Returns the state as one of [`PeerState::NAMES`], and the reason if it is not `synced`.
     pub fn summary(&self, now: Instant) -> (&'static str, String) {
         if let Some(outage) = &self.outage {

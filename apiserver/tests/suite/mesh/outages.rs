@@ -1,8 +1,10 @@
 //! Copied records stay while the peer or this apiserver is down.
 
 use std::fs;
+use std::time::{Duration, SystemTime};
 
 use landbridge_apiserver_api::v1::PruneRequest;
+use landbridge_kvstore_schema::rfc3339;
 use landbridge_lab::wait_until_async;
 
 use super::cluster::{Cluster, connect};
@@ -20,11 +22,16 @@ async fn records_of_a_stopped_peer_stay_and_are_updated_when_it_is_back() {
     assert!(peer.message.contains("no response from its store for"), "{}", peer.message);
     assert_eq!(paris.list("cilium/cache/").await, before);
 
-    // They also survive a restart of this apiserver.
+    // They also survive a restart of this apiserver, and so does their age.
+    let last_response = "landbridge/lock/last-response/lyon";
+    wait_until_async("the outage is in the store", async || paris.store.get(last_response).await.unwrap())
+        .await;
+    let a_week = Duration::from_hours(7 * 24);
+    paris.store.put(last_response, rfc3339(SystemTime::now() - a_week), None).await.unwrap();
     paris.stop().await;
     paris.restart().await;
-    wait_until_async("the status shows the outage after the restart", async || {
-        paris.status().await.peers.into_iter().find(|peer| peer.state == "unreachable")
+    wait_until_async("the status shows the whole outage after the restart", async || {
+        paris.status().await.peers.into_iter().find(|peer| peer.message.contains("from its store for 604"))
     })
     .await;
     assert_eq!(paris.list("cilium/cache/").await, before);
@@ -38,6 +45,10 @@ async fn records_of_a_stopped_peer_stay_and_are_updated_when_it_is_back() {
     })
     .await;
     assert_eq!(paris.keys("cilium/cache/nodes/").await.len(), 1);
+    wait_until_async("the outage is forgotten", async || {
+        paris.keys(last_response).await.is_empty().then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

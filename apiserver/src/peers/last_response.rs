@@ -1,0 +1,74 @@
+//! Remembers in the store when an unreachable peer has last responded, so that a restart does not hide the age of its records.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use k8s_openapi::jiff::Timestamp;
+use landbridge_daemon::chain;
+use landbridge_kvstore_client::{ClientError, KvClient};
+use landbridge_kvstore_schema::{Area, ClusterName, LandbridgeKey, rfc3339};
+use tokio::sync::watch;
+use tracing::debug;
+
+use super::state::PeerState;
+
+/// The record exists while the peer does not respond.
+pub(super) fn last_response_key(peer: &ClusterName) -> String {
+    let key = LandbridgeKey::new(Area::Lock, &["last-response", peer.as_str()]);
+    key.expect("a cluster name is a valid segment of a key").to_string()
+}
+
+/// Keeps the record of one peer.
+pub(super) struct LastResponse {
+    pub peer: ClusterName,
+    pub local_store: KvClient,
+    /// Whether this replica holds the publisher lock.
+    pub may_write: watch::Receiver<bool>,
+    pub state: watch::Sender<PeerState>,
+}
+
+impl LastResponse {
+    /// Runs until the future is dropped.
+    pub(super) async fn run(self) {
+        let mut states = self.state.subscribe();
+        let mut handled = None;
+        // Each probe changes the state, so failed requests are repeated.
+        while states.changed().await.is_ok() {
+            let (is_out, last) = {
+                let state = states.borrow_and_update();
+                (state.outage.is_some(), state.last_response)
+            };
+            let situation = Some((is_out, last.is_some(), *self.may_write.borrow()));
+            if handled != situation {
+                match self.update(is_out, last).await {
+                    Ok(()) => handled = situation,
+                    Err(error) => {
+                        debug!(cluster = %self.peer, error = chain(&error), "cannot remember an outage");
+                    }
+                }
+            }
+        }
+    }
+
+    async fn update(&self, is_out: bool, last: Option<Instant>) -> Result<(), ClientError> {
+        let (key, may_write) = (last_response_key(&self.peer), *self.may_write.borrow());
+        match last {
+            None if is_out => {
+                if let Some(last) = self.local_store.get(&key).await?.and_then(|record| parse(&record.value))
+                {
+                    self.state.send_modify(|state| state.extend_outage(last));
+                }
+            }
+            Some(last) if is_out && may_write => {
+                self.local_store.put(&key, rfc3339(SystemTime::now() - last.elapsed()), None).await?;
+            }
+            Some(_) if may_write => drop(self.local_store.delete(&key).await?),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+fn parse(time: &[u8]) -> Option<Instant> {
+    let time: Timestamp = str::from_utf8(time).ok()?.parse().ok()?;
+    Instant::now().checked_sub(Duration::try_from(Timestamp::now().duration_since(time)).ok()?)
+}
