@@ -230,7 +230,7 @@ impl Agent {
         tasks.spawn("health probes", async move { prober.await.context("cannot probe other nodes") });
         tasks.spawn_on_own_thread("monitor", async move { self.monitor.run().await });
         if let Some(hubble) = self.hubble {
-            tasks.spawn("Hubble", hubble.run(stop.clone()));
+            tasks.spawn("Hubble", hubble.run(self.client.clone(), stop.clone()));
         }
         let reporter = self.reporter.run(stop.clone());
         tasks.spawn("node report", async move {

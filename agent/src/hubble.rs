@@ -26,12 +26,14 @@ mod peers;
 mod reader;
 mod recent_drops;
 mod recorder;
+mod revoked;
 mod ring;
 mod tls;
 mod trace;
 mod traffic;
 mod workload;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -50,11 +52,11 @@ use landbridge_apiserver_api::faults::faults_server::FaultsServer;
 use landbridge_bpf_loader::ConnectedSockets;
 use landbridge_daemon::local_clients;
 use landbridge_daemon::mutual_tls::{self, ServerFiles, User};
-use landbridge_kvstore_client::TlsFiles;
+use landbridge_kvstore_client::{KvClient, TlsFiles};
+use landbridge_kvstore_schema::ClientKey;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::RoutesBuilder;
 use tonic::service::interceptor::{InterceptedService, InterceptorLayer};
@@ -155,11 +157,11 @@ impl HubbleServer {
         })
     }
 
-    /// Serves clients until `stop`.
+    /// Serves clients until `stop`. `store` has the revoked keys.
     ///
     /// # Errors
     /// If a server fails.
-    pub(crate) async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
+    pub(crate) async fn run(self, store: KvClient, stop: CancellationToken) -> anyhow::Result<()> {
         let administrator = format!("admin-{}", self.node.cluster);
         // Only root can open the socket.
         let (local, remote) =
@@ -182,7 +184,11 @@ impl HubbleServer {
             InterceptorLayer::new(move |request: Request<()>| check_user(&allowed, "read flows", request));
         let remote = server().layer(check).add_routes(remote);
         let (sender, connections) = mpsc::channel(1);
-        let connections = ReceiverStream::new(connections);
+        let revoked = watch::Sender::new(BTreeSet::new());
+        let connections =
+            mutual_tls::until_revoked(connections, revoked.subscribe(), |revoked, user, fingerprint| {
+                revoked.contains(&ClientKey { user: user.to_owned(), fingerprint })
+            });
         let remote = remote.serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
         let TlsFiles { ca, certificate, key, .. } = files;
         let is_allowed = move |name: &str| users.iter().any(|user| user == name);
@@ -191,6 +197,7 @@ impl HubbleServer {
         tokio::select! {
             served = async { tokio::try_join!(local, remote) } => Ok(served.map(drop)?),
             never = accept => never,
+            never = revoked::follow(store, revoked) => never,
             never = traffic => never,
             // Clients that do not read would keep the server.
             () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),

@@ -21,7 +21,7 @@
 //! backup                                copies of identities and peers outside of the store
 //! peers                                 one watcher for each connected cluster
 //! store     publish      source         the local store; records of this cluster; manifests
-//! ca_replacement                        shares a new CA with the other replicas
+//! ca_replacement         revocation     shares a new CA with the other replicas; revokes keys
 //! pki       identities   data_dir       certificates; security identities; data directory
 //! config    users        objects        flags; users of the store; Kubernetes objects
 //! mutual_tls                            gRPC channels with mutual TLS
@@ -52,6 +52,7 @@ mod private_files;
 pub mod publish;
 pub mod relay;
 pub mod replicas;
+pub mod revocation;
 pub mod serve;
 pub mod source;
 pub mod store;

@@ -1,23 +1,27 @@
 //! The program `landbridge-apiserver`.
 
-use std::fs::create_dir_all;
-use std::path::PathBuf;
+use std::fs::{create_dir_all, read_to_string};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 use landbridge_apiserver::config::{Config, DEFAULT_DATA_DIR, ServeArgs, parse_validity};
 use landbridge_apiserver::data_dir::cluster_of;
-use landbridge_apiserver::pki::Pki;
+use landbridge_apiserver::pki::{Certificate, Pki, store_name};
 use landbridge_apiserver::serve::Apiserver;
-use landbridge_apiserver::source;
+use landbridge_apiserver::store::client_files;
 use landbridge_apiserver::users::User;
+use landbridge_apiserver::{revocation, source};
 use landbridge_daemon::{LogArgs, shutdown_signal};
+use landbridge_kvstore_client::{ClientOptions, KvClient};
 use landbridge_kvstore_server::raise_open_files;
 use tracing::info;
 
-/// Run the control plane of a cluster, issue certificates for its agents, and validate manifests
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Run the control plane of a cluster, issue and revoke certificates, and validate manifests
 #[derive(Parser)]
 #[command(name = "landbridge-apiserver", version, propagate_version = true)]
 struct Arguments {
@@ -31,6 +35,7 @@ struct Arguments {
 enum Command {
     Serve(Box<ServeArgs>),
     Certificate(CertificateArgs),
+    Revoke(RevokeArgs),
     Check(CheckArgs),
 }
 
@@ -61,7 +66,8 @@ struct CertificateArgs {
     data_dir: PathBuf,
     /// Validity of the certificate, from 10m to 365d [default: 365d]
     ///
-    /// Agents renew theirs when two thirds of the time are over. Replace all others yourself before they expire.
+    /// Agents renew theirs when two thirds of the time are over. Replace all others yourself: `clusterctl status` warns before
+    /// the last one of a user expires.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_CERTIFICATE_VALIDITY",
@@ -69,6 +75,33 @@ struct CertificateArgs {
         value_parser = parse_validity
     )]
     certificate_validity: Option<Duration>,
+}
+
+/// Revoke a client certificate, and all others with its key
+///
+/// The store, the flow relay and all agents refuse it at once, also on open connections. This cannot be undone. The apiserver
+/// has to run.
+#[derive(Args)]
+#[command(after_help = "\
+Example:
+  landbridge-apiserver revoke --certificate laptop/client.crt")]
+struct RevokeArgs {
+    /// File with the certificate
+    ///
+    /// pki/manual/ in the data directory has the last one of admin-<cluster>, hubble-<cluster> and local-<cluster>.
+    #[arg(long, value_name = "FILE")]
+    certificate: PathBuf,
+    /// URL of the cluster's store
+    #[arg(long, value_name = "URL", default_value = "https://127.0.0.1:2379")]
+    store: String,
+    /// Data directory of the apiserver
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_DATA_DIR",
+        value_name = "DIR",
+        default_value = DEFAULT_DATA_DIR
+    )]
+    data_dir: PathBuf,
 }
 
 /// Validate Kubernetes manifests and print their problems
@@ -87,6 +120,7 @@ fn main() -> ExitCode {
     let outcome = arguments.log.init().and_then(|()| match arguments.command {
         Command::Serve(args) => serve(*args),
         Command::Certificate(args) => certificate(&args),
+        Command::Revoke(args) => revoke(args),
         Command::Check(args) => check(&args),
     });
     match outcome {
@@ -131,7 +165,39 @@ fn certificate(args: &CertificateArgs) -> anyhow::Result<()> {
     let credentials = pki.issue_client(&user, now)?;
     create_dir_all(&args.out).with_context(|| format!("--out: cannot create {}", args.out.display()))?;
     credentials.write_to(&args.out)?;
+    Ok(pki.keep_manual(&user, &credentials.certificate)?)
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(&args.data_dir)?;
+    let pki = Pki::load(&args.data_dir.join("pki"), &cluster, SystemTime::now())?;
+    let file = format!("--certificate: {}", args.certificate.display());
+    let certificate = read_certificate(&args.certificate).context(file.clone())?;
+    ensure!(
+        pki.has_signed(&certificate),
+        "{file} is not signed by the CA of cluster {cluster}, which refuses it already"
+    );
+    let key = certificate.client_key();
+    let user = User::parse(&cluster, &key.user).context(file.clone())?;
+    let admin = pki.admin(SystemTime::now())?;
+    ensure!(
+        read_certificate(&admin.certificate)?.client_key() != key,
+        "{file} is the certificate of this apiserver, which cannot run without it; replace the CA instead"
+    );
+    let tls = Some(client_files(admin, Some(store_name(&cluster))));
+    let options = ClientOptions { endpoints: vec![args.store], tls, request_timeout: REVOKE_TIMEOUT };
+    let store = KvClient::new(options).context("--store")?;
+    revocation::revoke(&store, &user, &key)
+        .await
+        .context("cannot revoke the certificate; check --store, and that the apiserver runs")?;
+    pki.forget_manual(&certificate)?;
+    println!("revoked the certificate of {}", key.user);
     Ok(())
+}
+
+fn read_certificate(path: &Path) -> anyhow::Result<Certificate> {
+    Ok(Certificate::from_pem(&read_to_string(path)?)?)
 }
 
 fn check(args: &CheckArgs) -> anyhow::Result<()> {

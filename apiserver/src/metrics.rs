@@ -91,7 +91,7 @@ impl MetricSources {
     /// Returns the validity of all certificates that this replica uses, with the names that `clusterctl certs` prints.
     fn certificates(&self) -> Vec<(String, RangeInclusive<i64>)> {
         let own = self.pki.certificates().into_iter();
-        let own = own.map(|(name, certificate)| (name.to_owned(), certificate.validity()));
+        let own = own.map(|(name, certificate)| (name, certificate.validity()));
         let peers = self.peers.borrow().clone();
         let of_peers = peers
             .keys()

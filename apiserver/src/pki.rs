@@ -21,6 +21,7 @@
 mod authority;
 mod certificate;
 mod issue;
+mod manual;
 mod request;
 mod seal;
 
@@ -198,14 +199,16 @@ impl Pki {
         Ok(remove_file(&self.dir.join("replica.crt"))?)
     }
 
-    /// Returns the certificates of this apiserver that exist, by name.
-    pub(crate) fn certificates(&self) -> Vec<(&'static str, Certificate)> {
-        let read = |name: &'static str| {
+    /// Returns the certificates of this apiserver that exist, and those that were issued by hand, by name.
+    pub(crate) fn certificates(&self) -> Vec<(String, Certificate)> {
+        let read = |name: &str| {
             let text = read_text(&self.dir.join(format!("{name}.crt"))).ok()?;
-            Some((name, Certificate::from_pem(&text).ok()?))
+            Some((name.to_owned(), Certificate::from_pem(&text).ok()?))
         };
         let issued = ["server", "admin", "replica"].into_iter().filter_map(read);
-        [("ca", self.ca())].into_iter().chain(issued).collect()
+        let manual =
+            self.manual().map(|copy| (format!("user {}", copy.common_name().unwrap_or_default()), copy));
+        [("ca".to_owned(), self.ca())].into_iter().chain(issued).chain(manual).collect()
     }
 
     /// Returns the server certificate of the store, valid for `hosts`.

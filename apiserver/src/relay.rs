@@ -27,12 +27,11 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use landbridge_agent_api::hubble::observer::observer_server::ObserverServer;
 use landbridge_agent_api::traffic::traffic_server::TrafficServer;
-use landbridge_daemon::mutual_tls::{ServerFiles, accept};
-use landbridge_kvstore_schema::ClusterName;
+use landbridge_daemon::mutual_tls::{ServerFiles, accept, until_revoked};
+use landbridge_kvstore_schema::{ClientKey, ClusterName};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::RoutesBuilder;
 use tonic::transport::Server;
@@ -107,9 +106,14 @@ impl Relay {
         let preferred = move |name: &str| users.iter().any(|user| user == name);
         let (sender, connections) = mpsc::channel(1);
         let accepting = accept(listener, files, preferred, MAX_OTHER_CONNECTIONS, sender);
+        let connections =
+            until_revoked(connections, self.records.revoked.clone(), |revoked, user, fingerprint| {
+                let key = ClientKey { user: user.to_owned(), fingerprint };
+                revoked.as_ref().is_none_or(|revoked| revoked.records.contains_key(&key))
+            });
         let served = server()
             .add_routes(routes)
-            .serve_with_incoming_shutdown(ReceiverStream::new(connections), stop.clone().cancelled_owned());
+            .serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
         tokio::select! {
             served = served => served.context("cannot serve the flow relay"),
             never = accepting => never,

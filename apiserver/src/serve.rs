@@ -97,12 +97,10 @@ impl Apiserver {
         let client = store.client().clone();
 
         let mut record_tasks = Tasks::new();
-        let (admission, access) = (backup.admission(), store.access());
-        let records = LocalRecords::watch(&client, &config.origin, admission, access, &mut record_tasks);
         let renewal = renew_certificates(Arc::clone(&pki), config.hosts(), config.replicas.is_some());
         record_tasks.spawn_cancellable("certificate renewal", renewal);
         follow_ca(Arc::clone(&pki), client.clone(), &mut record_tasks);
-        records.wait_until_read().await?;
+        let records = read_records(&config, &store, &backup, &mut record_tasks).await?;
 
         let publishing =
             Publishing::start(&config, client.clone(), source, kubernetes.clone(), publishing_tasks);
@@ -353,6 +351,21 @@ async fn start_store(
             Err(error)
         }
     }
+}
+
+/// Watches the records that configure the apiserver. Returns when they are read, and the store has rules for their users.
+async fn read_records(
+    config: &Config,
+    store: &LocalStore,
+    backup: &Backup,
+    tasks: &mut Tasks,
+) -> anyhow::Result<LocalRecords> {
+    let mut rules = store.access().subscribe();
+    let records =
+        LocalRecords::watch(store.client(), &config.origin, backup.admission(), store.access(), tasks);
+    records.wait_until_read().await?;
+    rules.changed().await.context("the store has no rules for its users")?;
+    Ok(records)
 }
 
 /// Keeps copies of the records, and admits users to the store. It is ready when it has all records of this cluster.

@@ -24,8 +24,8 @@ use anyhow::{Context, bail, ensure};
 use landbridge_daemon::{Tasks, chain};
 use landbridge_kvstore_client::{ClientOptions, KeyValue, KvClient};
 use landbridge_kvstore_schema::{
-    ClientTraffic, ClusterName, Drains, Grantee, Invite, Keyspace, Kind, LandbridgeRecord, Node, ObjectName,
-    Origin, Peer, RecordName,
+    ClientKey, ClientTraffic, ClusterName, Drains, Grantee, Invite, Keyspace, Kind, LandbridgeRecord, Node,
+    ObjectName, Origin, Peer, RecordName,
 };
 use landbridge_kvstore_server::engine::{ClusterState, EngineOptions, has_running_cluster};
 use landbridge_kvstore_server::{
@@ -47,8 +47,9 @@ use self::cluster::{
 use self::isolation::follow_isolation;
 use self::records::spawn_view;
 use self::space::{HISTORY, keep_space};
-use crate::pki::CertificateFiles;
-use crate::users::{Admission, access_rules};
+use crate::pki::{Certificate, CertificateFiles};
+use crate::private_files::read_text;
+use crate::users::{Admission, access_rules, rules_at_start};
 
 /// Timeout of one request to the local store.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,14 +93,14 @@ pub struct LocalStore {
 impl LocalStore {
     /// Starts the store, and waits for a majority of the replicas.
     ///
-    /// Until [`LocalRecords::watch`] has read the other users, it admits `admin-<cluster>` only.
+    /// Until [`LocalRecords::watch`] has read the other users, it admits only the apiserver itself.
     ///
     /// # Errors
     /// If the address is in use, or the store's files cannot be read or written.
     pub async fn start(options: StoreOptions) -> anyhow::Result<Self> {
         let is_alone = options.is_alone();
-        let (access, rules) =
-            watch::channel(access_rules(&options.cluster, Admission::Administrators, [], []));
+        let own = Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?.client_key();
+        let (access, rules) = watch::channel(rules_at_start(&options.cluster, &own));
         let mut engine = EngineOptions::new(options.data_dir);
         engine.cluster.token = format!("landbridge-{}", options.cluster);
         let files = options.server_certificate;
@@ -238,6 +239,7 @@ pub struct LocalRecords {
     pub readers: RecordView<ClusterName, Grantee>,
     /// Nodes of this cluster.
     pub nodes: RecordView<ObjectName, Node>,
+    pub revoked: RecordView<ClientKey, ()>,
     /// This and the next two are by key. They show when something expires, without a request to the store.
     pub invites: RecordView<String, Invite>,
     pub drains: RecordView<String, Drains>,
@@ -262,6 +264,7 @@ impl LocalRecords {
             nodes: spawn_view(tasks, "node records", client, &nodes, move |record| {
                 decode_node(&origin, record)
             }),
+            revoked: spawn_view(tasks, "revoked keys", client, &ClientKey::revoked(), decode_revoked),
             invites: spawn_view(tasks, "invite records", client, &Invite::prefix(), decode_by_key),
             drains: spawn_view(tasks, "drain records", client, &Drains::key(), decode_by_key),
             client_traffic: spawn_view(
@@ -272,9 +275,9 @@ impl LocalRecords {
                 decode_by_key,
             ),
         };
-        let (mut readers, mut nodes) = (records.readers.clone(), records.nodes.clone());
+        let views = records.clone();
         tasks.spawn_cancellable("access rules", async move {
-            update_access_rules(&cluster, admission, &mut readers, &mut nodes, &access).await;
+            update_access_rules(&cluster, admission, views, &access).await;
             Ok(())
         });
         records
@@ -285,12 +288,12 @@ impl LocalRecords {
     /// # Errors
     /// If the store does not respond within a minute.
     pub async fn wait_until_read(&self) -> anyhow::Result<()> {
-        let (mut peers, mut readers, mut nodes) =
-            (self.peers.clone(), self.readers.clone(), self.nodes.clone());
+        let Self { mut peers, mut readers, mut nodes, mut revoked, .. } = self.clone();
         let all = async {
             wait_for_records(&mut peers).await.is_some()
                 && wait_for_records(&mut readers).await.is_some()
                 && wait_for_records(&mut nodes).await.is_some()
+                && wait_for_records(&mut revoked).await.is_some()
         };
         match timeout(FIRST_READ_TIMEOUT, all).await {
             Ok(true) => Ok(()),
@@ -305,15 +308,24 @@ impl LocalRecords {
 async fn update_access_rules(
     cluster: &ClusterName,
     mut admission: watch::Receiver<Admission>,
-    readers: &mut RecordView<ClusterName, Grantee>,
-    nodes: &mut RecordView<ObjectName, Node>,
+    LocalRecords { mut readers, mut nodes, mut revoked, .. }: LocalRecords,
     access: &watch::Sender<AccessRules>,
 ) {
     loop {
-        let latest = (readers.borrow_and_update().clone(), nodes.borrow_and_update().clone());
-        if let (Some(readers), Some(nodes)) = latest {
+        let latest = (
+            readers.borrow_and_update().clone(),
+            nodes.borrow_and_update().clone(),
+            revoked.borrow_and_update().clone(),
+        );
+        if let (Some(readers), Some(nodes), Some(revoked)) = latest {
             let admission = *admission.borrow_and_update();
-            let rules = access_rules(cluster, admission, nodes.records.keys(), readers.records.keys());
+            let rules = access_rules(
+                cluster,
+                admission,
+                nodes.records.keys(),
+                readers.records.keys(),
+                revoked.records.keys(),
+            );
             access.send_if_modified(|current| {
                 let is_changed = *current != rules;
                 *current = rules;
@@ -323,6 +335,7 @@ async fn update_access_rules(
         let changed = tokio::select! {
             changed = readers.changed() => changed,
             changed = nodes.changed() => changed,
+            changed = revoked.changed() => changed,
             // Without a sender, the admission is final.
             Ok(()) = admission.changed() => Ok(()),
         };
@@ -342,6 +355,11 @@ fn decode_by_cluster<T: LandbridgeRecord>(record: &KeyValue) -> Result<(ClusterN
 fn decode_by_key<T: LandbridgeRecord>(record: &KeyValue) -> Result<(String, T), String> {
     let value = T::decode(&record.key, &record.value).map_err(|error| chain(&error))?;
     Ok((record.key.clone(), value))
+}
+
+fn decode_revoked(record: &KeyValue) -> Result<(ClientKey, ()), String> {
+    let key = ClientKey::from_key(&ClientKey::revoked(), &record.key);
+    Ok((key.ok_or("the key does not end in a user and a fingerprint")?, ()))
 }
 
 fn decode_node(origin: &Origin, record: &KeyValue) -> Result<(ObjectName, Node), String> {

@@ -10,15 +10,17 @@
 //! ```
 //!
 //! - The user is the common name of a client certificate. The store accepts certificates of this cluster's
-//!   CA only.
+//!   CA only, and none with a revoked key (`revocation`).
 //! - Only `admin-<cluster>` can read or write `landbridge/config/` and `landbridge/lock/`. Of all other
 //!   users, only agents can write, and only the report of their own node.
 //! - After its data was lost, the store admits users step by step ([`Admission`]).
 //! - This module is pure.
 
+use std::collections::BTreeMap;
+
 use landbridge_kvstore_schema::{
-    Area, CLUSTER_CONFIG_PREFIX, ClusterName, KeyPrefix, NodeReport, ObjectName, cluster_config_key,
-    heartbeat_prefix, synced_prefix,
+    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, KeyPrefix, NodeReport, ObjectName,
+    cluster_config_key, heartbeat_prefix, synced_prefix,
 };
 use landbridge_kvstore_server::{AccessRules, Grant};
 use landbridge_kvstore_store::KeyRange;
@@ -84,19 +86,33 @@ pub enum Admission {
     Everyone,
 }
 
-/// Returns the access rules of the store of `cluster`, with these nodes and readers.
+/// Returns the access rules of the store of `cluster`, with these nodes, readers and revoked keys.
 pub fn access_rules<'a>(
     cluster: &ClusterName,
     admission: Admission,
     nodes: impl IntoIterator<Item = &'a ObjectName>,
     readers: impl IntoIterator<Item = &'a ClusterName>,
+    revoked: impl IntoIterator<Item = &'a ClientKey>,
 ) -> AccessRules {
+    let mut revoked_by_user: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for key in revoked {
+        revoked_by_user.entry(&key.user).or_default().push(key.fingerprint);
+    }
     let agents = nodes.into_iter().cloned().map(User::Agent).chain([User::Local]);
     let agents = agents.filter(|_| admission >= Admission::Everyone);
     let readers = readers.into_iter().cloned().map(User::Remote);
     let readers = readers.filter(|_| admission >= Admission::Peers);
     let users = [User::Admin].into_iter().chain(agents).chain(readers);
-    AccessRules::ByUser(users.map(|user| grant(cluster, &user)).collect())
+    let grants = users.map(|user| grant(cluster, &user)).map(|grant| {
+        let revoked = revoked_by_user.get(grant.user.as_str()).cloned().unwrap_or_default();
+        Grant { revoked, ..grant }
+    });
+    AccessRules::ByUser(grants.collect())
+}
+
+/// Returns rules that admit only the apiserver itself. Until it has read the revoked keys, no other can be trusted.
+pub fn rules_at_start(cluster: &ClusterName, own: &ClientKey) -> AccessRules {
+    AccessRules::ByUser(vec![Grant { only_key: Some(own.fingerprint), ..grant(cluster, &User::Admin) }])
 }
 
 fn grant(cluster: &ClusterName, user: &User) -> Grant {
@@ -121,7 +137,7 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
         }
         User::Hubble => (false, vec![], vec![]),
     };
-    Grant { user: user.common_name(cluster), root, read, write }
+    Grant { user: user.common_name(cluster), root, read, write, ..Grant::default() }
 }
 
 fn single(key: &str) -> KeyRange {

@@ -13,7 +13,7 @@ use crate::reading::{Answers, Reading, SUMMARY, Shown};
 
 /// List certificates and when they expire
 ///
-/// Clusters renew their certificates themselves after two thirds of the validity, except for that of the CA.
+/// Clusters renew their certificates themselves after two thirds of the validity, except for those of the CA and of users.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Certs {
@@ -83,7 +83,8 @@ fn renewal(cluster: &str, certificate: &CertificateStatus, now: i64) -> String {
         return format!("clusterctl replace-ca {}", escaped(cluster));
     }
     let is_overdue = expires.saturating_sub(now).saturating_mul(3) < expires.saturating_sub(*valid_from);
-    if is_overdue { Tone::Bad.paint("overdue") } else { "automatic".to_owned() }
+    let renewal = if name.starts_with("user ") { "landbridge-apiserver certificate" } else { "automatic" };
+    if is_overdue { Tone::Bad.paint("overdue") } else { renewal.to_owned() }
 }
 
 pub(crate) fn seconds_since_1970() -> i64 {

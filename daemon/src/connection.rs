@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
@@ -24,7 +25,6 @@ const PREFACE_BYTES: usize = 24;
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection with what is known about its user.
-#[derive(Debug)]
 pub struct Connection<S, U = ()> {
     stream: S,
     user: U,
@@ -32,13 +32,20 @@ pub struct Connection<S, U = ()> {
     preface: Option<(usize, Pin<Box<Sleep>>)>,
     /// When the connection ends. `None` while the client reads.
     deadline: Option<Pin<Box<Sleep>>>,
+    /// The connection ends when this completes.
+    end: Option<MaybeDone<BoxFuture<'static, ()>>>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl<S: AsyncWrite + Unpin, U: Unpin> Connection<S, U> {
     pub(crate) fn new(stream: S, user: U, permit: OwnedSemaphorePermit) -> Self {
         let preface = Some((PREFACE_BYTES, Box::pin(sleep(PREFACE_TIMEOUT))));
-        Self { stream, user, preface, deadline: None, _permit: permit }
+        Self { stream, user, preface, deadline: None, end: None, _permit: permit }
+    }
+
+    /// Ends the connection, with all of its calls, when `end` completes.
+    pub(crate) fn until(self, end: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { end: Some(maybe_done(Box::pin(end))), ..self }
     }
 
     fn write<T>(
@@ -71,6 +78,9 @@ impl<S: AsyncRead + Unpin, U: Unpin> AsyncRead for Connection<S, U> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        if this.end.as_mut().is_some_and(|end| Pin::new(end).poll(context).is_ready()) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         let filled = buffer.filled().len();
         let read = Pin::new(&mut this.stream).poll_read(context, buffer);
         let Some((missing, deadline)) = &mut this.preface else { return read };

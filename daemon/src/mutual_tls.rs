@@ -7,16 +7,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{Stream, TryStreamExt, stream};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
+use sha2::{Digest, Sha256};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tonic::transport::server::Connected;
 use tracing::{debug, warn};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -37,14 +40,28 @@ pub struct ServerFiles {
     pub key: PathBuf,
 }
 
-/// Common name in the certificate of a client. Requests have it as an extension.
-#[derive(Clone, Debug)]
-pub struct User(Option<Arc<str>>);
+/// The user in the certificate of a client. Requests have it as an extension.
+#[derive(Clone, Debug, Default)]
+pub struct User {
+    name: Option<Arc<str>>,
+    /// SHA-256 of the `SubjectPublicKeyInfo`.
+    key_fingerprint: [u8; 32],
+}
 
 impl User {
-    /// Empty if the certificate has none, or several.
+    /// The common name. Empty if the certificate has none, or several.
     pub fn name(&self) -> &str {
-        self.0.as_deref().unwrap_or_default()
+        self.name.as_deref().unwrap_or_default()
+    }
+
+    fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+        let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
+        let mut names = certificate.subject().iter_common_name();
+        let name = names.next()?.as_str().ok().filter(|_| names.next().is_none());
+        Some(Self {
+            name: name.map(Arc::from),
+            key_fingerprint: Sha256::digest(certificate.public_key().raw).into(),
+        })
     }
 }
 
@@ -103,12 +120,34 @@ pub async fn accept(
     }
 }
 
+/// Returns the connections of [`accept`]. Each ends when its key is among the `revoked` ones, at once or later.
+///
+/// `contains` gets them, the name of a user, and the SHA-256 of its `SubjectPublicKeyInfo`.
+pub fn until_revoked<T: Send + Sync + 'static>(
+    mut connections: mpsc::Receiver<io::Result<TlsConnection>>,
+    revoked: watch::Receiver<T>,
+    contains: fn(&T, &str, [u8; 32]) -> bool,
+) -> impl Stream<Item = io::Result<TlsConnection>> {
+    stream::poll_fn(move |context| connections.poll_recv(context)).map_ok(move |connection| {
+        let (mut revoked, user) = (revoked.clone(), connection.connect_info());
+        connection.until(async move {
+            if revoked.wait_for(|revoked| contains(revoked, user.name(), user.key_fingerprint)).await.is_ok()
+            {
+                warn!(user = user.name(), "closing the connection of a client with a revoked certificate");
+            } else {
+                // The program stops, and the server ends its calls in order.
+                std::future::pending::<()>().await;
+            }
+        })
+    })
+}
+
 async fn handshake(stream: TcpStream, files: &ServerFiles) -> io::Result<(TlsStream<TcpStream>, User)> {
     stream.set_nodelay(true)?;
     let config = config(files).await?;
     let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let user = User(certificate.and_then(common_name));
+    let user = certificate.and_then(User::of).unwrap_or_default();
     Ok((stream, user))
 }
 
@@ -140,11 +179,4 @@ async fn config(files: &ServerFiles) -> io::Result<ServerConfig> {
     // A resumed session would outlive the certificate that it began with.
     config.send_tls13_tickets = 0;
     Ok(config)
-}
-
-fn common_name(certificate: &CertificateDer<'_>) -> Option<Arc<str>> {
-    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-    let mut names = certificate.subject().iter_common_name();
-    let name = names.next()?.as_str().ok()?;
-    names.next().is_none().then(|| name.into())
 }

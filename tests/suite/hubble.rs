@@ -2,7 +2,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::process::Output;
+use std::time::Duration;
 
 use landbridge_agent_api::load::RunRequest;
 use landbridge_agent_api::load::load_client::LoadClient;
@@ -123,6 +125,7 @@ fn hubble_relay_reads_the_flows_of_all_nodes() {
 
     other_users_may_not_read_flows(&mesh, &node);
     only_administrators_may_open_connections(&node);
+    a_revoked_client_loses_its_flows(&mesh, &node);
     mesh.lab.host("b2").unwrap().kill().unwrap();
     let status = wait_until("the relay to miss a node", || is_connected("1/2"));
     assert!(status.contains("b/b2"), "{status}");
@@ -130,17 +133,40 @@ fn hubble_relay_reads_the_flows_of_all_nodes() {
 
 fn other_users_may_not_read_flows(mesh: &Mesh, node: &Host) {
     for (user, may_read) in [("admin-b", true), ("local-b", false), ("agent-b2", false)] {
-        let certificate = certificate(mesh, node, user);
-        let file = |name| certificate.join(name).display().to_string();
-        let server = format!("tls://{}:4244", node.address().unwrap());
-        let mut command = node.command(hubble("hubble").unwrap()).unwrap();
-        command.args(["observe", "--server", &server, "--tls-server-name", "b1.b.hubble-grpc.cilium.io"]);
-        command.args(["--tls-ca-cert-files", &file("ca.crt"), "--tls-client-cert-file", &file("client.crt")]);
-        let output = command.args(["--tls-client-key-file", &file("client.key")]).output().unwrap();
+        let output = observe_at_port(node, &certificate(mesh, node, user)).output().unwrap();
         let error = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.success(), may_read, "{user}: {error}");
         assert!(may_read || error.contains("use a certificate for hubble-b"), "{user}: {error}");
     }
+}
+
+fn observe_at_port(node: &Host, certificate: &Path) -> Command {
+    let file = |name| certificate.join(name).display().to_string();
+    let server = format!("tls://{}:4244", node.address().unwrap());
+    let mut command = node.command(hubble("hubble").unwrap()).unwrap();
+    command.args(["observe", "--server", &server, "--tls-server-name", "b1.b.hubble-grpc.cilium.io"]);
+    command.args(["--tls-ca-cert-files", &file("ca.crt"), "--tls-client-cert-file", &file("client.crt")]);
+    command.args(["--tls-client-key-file", &file("client.key")]);
+    command
+}
+
+fn a_revoked_client_loses_its_flows(mesh: &Mesh, node: &Host) {
+    let certificate = certificate(mesh, node, "admin-b");
+    let mut follow = observe_at_port(node, &certificate);
+    follow.arg("--follow");
+    let mut following = node.spawn("revoked", follow).unwrap();
+    let (client, server) = (mesh.b.pod("client-b2").unwrap(), mesh.b.pod("web-b1").unwrap());
+    wait_until("flows", || {
+        client.host().reaches(server.address()).unwrap();
+        following.log().contains("shop/")
+    });
+    let mut revoke = node.command(Programs::beside_this().unwrap().apiserver()).unwrap();
+    revoke.args(["revoke", "--store", &format!("https://{}:2379", node.address().unwrap())]);
+    revoke.arg("--data-dir").arg(mesh.b.data()).arg("--certificate").arg(certificate.join("client.crt"));
+    let revoked = revoke.output().unwrap();
+    assert!(revoked.status.success(), "{revoked:?}");
+    wait_until("the client to lose its connection", || following.wait(Duration::from_millis(100)).is_ok());
+    assert!(!observe_at_port(node, &certificate).output().unwrap().status.success());
 }
 
 /// Who reads flows may not use the other services at the port. The certificates exist already.

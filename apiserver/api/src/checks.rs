@@ -70,7 +70,9 @@ Start the missing apiserver. If its disk is lost, start it with an empty one: it
     "The apiserver renews its certificates after two thirds of their validity, and this one is older. When it has
 expired, agents and connected clusters get no changes any more.
 
-The log of the apiserver has the reason. Often its data directory cannot be written."
+The log of the apiserver has the reason. Often its data directory cannot be written.
+
+Nothing renews the certificates of users that `landbridge-apiserver certificate` has issued. Replace them yourself."
 
     CA "M0105" ControlPlane "the CA is valid for more than half a year"
     "The CA signs all certificates of the cluster. When it has expired, agents and connected clusters get no changes.

@@ -29,6 +29,8 @@ use crate::addresses::{Addresses, url_host};
 use crate::config::ObjectSource;
 use crate::peers::compatibility::{ClusterDescription, LocalCluster, conflicts};
 use crate::peers::{copied_nodes, mirrored_clusters};
+use crate::pki::Certificate;
+use crate::revocation;
 use crate::users::User;
 
 /// Default time until an unconfirmed peer or reader is deleted.
@@ -90,7 +92,9 @@ impl AdminContext {
             let unconfirmed_until = Some(deadline(now, CONFIRM_TIMEOUT_SECONDS));
             Grantee { unconfirmed_until, ..Grantee::default() }
         });
+        let client_key = Certificate::from_pem(&certificate).expect("the CA has just signed it").client_key();
         self.store.put(&key, reader.encode(), None).await?;
+        revocation::add_issued(&self.store, &client_key).await?;
         info!(cluster = %peer, "signed a certificate, the cluster may read this one");
         Ok(certificate)
     }
@@ -216,7 +220,7 @@ impl AdminContext {
         for (name, reader) in self.list_records::<Grantee>(&Grantee::prefix()).await? {
             if is_expired(reader.unconfirmed_until) {
                 info!(cluster = %name, "removed a reader that was not confirmed in time");
-                self.store.delete(&Grantee::key(&name).to_string()).await?;
+                self.delete_reader(&name).await?;
             }
         }
         Ok(())
@@ -233,11 +237,18 @@ impl AdminContext {
 
     /// Deletes the records of a peer and a reader, then the key. The caller holds `connect_lock`.
     async fn delete_records(&self, name: &ClusterName) -> Result<bool, AdminError> {
-        let was_reader = self.store.delete(&Grantee::key(name).to_string()).await?;
+        let was_reader = self.delete_reader(name).await?;
         let was_peer = self.store.delete(&Peer::key(name).to_string()).await?;
         self.store.delete(&used_ca_key(name).to_string()).await?;
         self.keys.remove(name).await?;
         Ok(was_peer || was_reader)
+    }
+
+    /// Revokes the keys of a reader, and deletes it. Returns whether it existed.
+    async fn delete_reader(&self, name: &ClusterName) -> Result<bool, AdminError> {
+        let user = User::Remote(name.clone()).common_name(self.config.cluster());
+        revocation::revoke_issued(&self.store, &user).await?;
+        Ok(self.store.delete(&Grantee::key(name).to_string()).await?)
     }
 
     /// Changes a record. Returns whether it exists.

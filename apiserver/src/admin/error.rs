@@ -33,6 +33,8 @@ pub enum AdminError {
     Request(#[from] RequestError),
     #[error("{}", chain(.0))]
     Keys(#[from] SharedKeysError),
+    #[error("cluster {name} has used the invite for too many attempts; ask for another one")]
+    Attempts { name: ClusterName },
     #[error("there is no peer {name}; connect it with clusterctl connect")]
     NoPeer { name: ClusterName },
     #[error(
@@ -128,6 +130,7 @@ impl AdminError {
             Self::Starting | Self::NoLeader | Self::Store(_) | Self::Keys(SharedKeysError::Store(_)) => {
                 Code::Unavailable
             }
+            Self::Attempts { .. } => Code::ResourceExhausted,
             Self::Record(_) => Code::DataLoss,
             Self::NoRandomness
             | Self::File(_)

@@ -103,7 +103,12 @@ impl AdminContext {
             id: id.clone(),
             secret: URL_SAFE_NO_PAD.encode(random::<SECRET_BYTES>()?),
         };
-        let invite = Invite { secret_hash: token.secret_hash(), expires: deadline(now, seconds), cluster };
+        let invite = Invite {
+            secret_hash: token.secret_hash(),
+            expires: deadline(now, seconds),
+            cluster,
+            certificates: 0,
+        };
         self.store.put(&Invite::key(&id).to_string(), invite.encode(), None).await?;
         info!(invite = %id, expires = invite.expires, "created an invite");
         self.wait_for_join_port().await;

@@ -40,6 +40,8 @@ const TOKEN: &str = "landbridge-invite";
 const CLUSTER: &str = "landbridge-cluster";
 /// The invited cluster has to confirm the connection within this time.
 const MAX_CONFIRM_SECONDS: u32 = 1800;
+/// Certificates for one invite. The key of each failed attempt is revoked, and its record stays.
+const MAX_CERTIFICATES: u32 = 16;
 
 /// Serves invited clusters.
 struct InvitedJoin(Arc<AdminContext>);
@@ -93,6 +95,18 @@ impl InvitedJoin {
         }
         self.check_unconnected(&name).await?;
         Ok(Guest { name, invite: token.id })
+    }
+
+    async fn count_certificate(&self, guest: &Guest) -> Result<(), AdminError> {
+        let (key, name) = (Invite::key(&guest.invite).to_string(), guest.name.clone());
+        let Some(stored) = self.0.store.get(&key).await? else { return Err(AdminError::Changed { name }) };
+        let mut invite = Invite::decode(&key, &stored.value)?;
+        if invite.certificates >= MAX_CERTIFICATES {
+            return Err(AdminError::Attempts { name });
+        }
+        invite.certificates += 1;
+        let is_counted = self.0.store.replace(&key, invite.encode(), stored.mod_revision).await?;
+        if is_counted { Ok(()) } else { Err(AdminError::Changed { name }) }
     }
 
     /// Refuses a cluster that is connected already, or that has the name of one.
@@ -159,6 +173,7 @@ impl Join for InvitedJoin {
         request: Request<SignCertificateRequest>,
     ) -> Result<Response<SignCertificateResponse>, Status> {
         let guest = self.admit(request.metadata(), true).await?;
+        self.count_certificate(&guest).await?;
         let certificate_request = &request.get_ref().certificate_request;
         let signed =
             self.0.sign_certificate(guest.name.as_str(), certificate_request, SystemTime::now()).await;

@@ -45,7 +45,7 @@ pub(super) struct StatusSnapshot {
     pub(super) backends: Backends,
     pub(super) traffic: TrafficRecords,
     /// Certificates of this apiserver.
-    pub(super) certificates: Vec<(&'static str, Validity)>,
+    pub(super) certificates: Vec<(String, Validity)>,
     /// Problems that were found earlier, one sentence each.
     pub(super) other_problems: Vec<(&'static Check, String)>,
     /// In seconds since 1970.
@@ -94,7 +94,7 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
 }
 
 fn certificates(snapshot: &StatusSnapshot) -> Vec<CertificateStatus> {
-    let own = snapshot.certificates.iter().map(|(name, validity)| ((*name).to_owned(), *validity));
+    let own = snapshot.certificates.iter().cloned();
     let reports = snapshot.reports.iter();
     let agents = reports.filter_map(|(node, report)| Some((format!("agent {node}"), report.certificate?)));
     let peers = snapshot.peers.iter();

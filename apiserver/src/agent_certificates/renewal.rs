@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use anyhow::ensure;
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{LandbridgeRecord, NodeReport, ObjectName, agent_certificate_key};
 use tokio::sync::watch;
@@ -11,11 +12,14 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 use crate::pki::{ADMIN_VALIDITY, Certificate, Pki};
+use crate::revocation;
 use crate::store::LocalRecords;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long an agent can read its new certificate.
 const ANSWER_TTL: Duration = Duration::from_hours(1);
+/// Keys of one agent that have a record. It keeps its key unless it is installed again.
+const MAX_KEYS: usize = 16;
 
 /// Signs requests until the future is dropped.
 pub(crate) async fn renew_agent_certificates(
@@ -58,6 +62,16 @@ async fn answer(pki: &Pki, store: &KvClient, node: &ObjectName, now: SystemTime)
     }
     // The agent may be off for months, and has no other way to get a certificate.
     let certificate = pki.sign_agent_request(node, &request, ADMIN_VALIDITY, now)?;
+    // A thief of the agent's key can request a certificate for another one. A revocation has to cover that.
+    let client_key = Certificate::from_pem(&certificate)?.client_key();
+    let issued = revocation::issued(store, &client_key.user).await?;
+    if !issued.contains(&client_key) {
+        ensure!(
+            issued.len() < MAX_KEYS,
+            "it has had {MAX_KEYS} keys: revoke its certificate, and issue a new one"
+        );
+        revocation::add_issued(store, &client_key).await?;
+    }
     let lease = store.keep_lease(ANSWER_TTL).await?;
     store.put(&key, certificate, Some(lease.id())).await?;
     info!(%node, "renewed the certificate of an agent");

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_schema::{
-    Area, ClientTraffic, ClusterName, Drains, Grantee, Keyspace, Kind, Peer, Policy, RecordName,
+    Area, ClientKey, ClientTraffic, ClusterName, Drains, Grantee, Keyspace, Kind, Peer, Policy, RecordName,
     is_local_traffic_key, peer_keys_prefix, requested_peer_keys_prefix,
 };
 
@@ -32,11 +32,20 @@ impl Documents {
     }
 
     /// Prefixes of the copied records, without policies.
-    pub(super) fn prefixes(&self) -> [String; 6] {
+    pub(super) fn prefixes(&self) -> [String; 7] {
         let [public, private] = self.keyspaces.each_ref().map(|all| all.watch_prefix(Kind::Identities));
-        let [public, private, config, of_peers] =
-            [public, private, Area::Config.prefix(), Drains::copies()].map(|prefix| prefix.to_string());
-        [public, private, config, of_peers, Drains::key().to_string(), ClientTraffic::key().to_string()]
+        let [public, private, config, of_peers, revoked] =
+            [public, private, Area::Config.prefix(), Drains::copies(), ClientKey::revoked()]
+                .map(|prefix| prefix.to_string());
+        [
+            public,
+            private,
+            config,
+            of_peers,
+            revoked,
+            Drains::key().to_string(),
+            ClientTraffic::key().to_string(),
+        ]
     }
 
     /// Sets a record, or deletes it if there is no value. Ignores keys that are not copied.
@@ -87,6 +96,9 @@ impl Documents {
         if is_in(Policy::prefix()) {
             return Some("policies".to_owned());
         }
+        if is_in(ClientKey::revoked()) {
+            return Some("revoked-keys".to_owned());
+        }
         if is_in(Peer::prefix()) || is_in(Grantee::prefix()) {
             return Some(PEERS.to_owned());
         }
@@ -132,6 +144,7 @@ mod tests {
             "landbridge/shared/drains",
             "landbridge/local/client-traffic",
             "landbridge/local/peer-drains/lyon",
+            "landbridge/local/revoked-keys/admin-paris/0a",
         ] {
             assert!(prefixes.iter().any(|prefix| key.starts_with(prefix)), "{key}");
             documents.set(key, Some("x"));
@@ -142,6 +155,7 @@ mod tests {
             "node-ports",
             "peers",
             "policies",
+            "revoked-keys",
             "service-addresses",
             "traffic",
         ];

@@ -27,6 +27,7 @@ use super::pace::{CHECK_INTERVAL, Pace};
 use super::shared_keys::{SharedKeys, SharedKeysError};
 use super::shared_view::{self, SharedView};
 use crate::pki::{Certificate, RequestError};
+use crate::revocation;
 use crate::store::RecordView;
 use crate::users::User;
 
@@ -167,6 +168,13 @@ impl Renewal {
             return Ok(());
         }
         let certificate = self.keys.pki.sign_request(&self.peer, &request, now)?;
+        // A disconnect has to revoke the key.
+        let client_key = Certificate::from_pem(&certificate).expect("the CA has just signed it").client_key();
+        match &revocation::issued(&self.local_store, &client_key.user).await?[..] {
+            [] => revocation::add_issued(&self.local_store, &client_key).await?,
+            issued if issued.contains(&client_key) => {}
+            _ => return Err(RenewalError::OtherKey),
+        }
         self.local_store.put(&key.to_string(), certificate, None).await?;
         info!(cluster = %self.peer, "signed a new certificate for a connected cluster");
         Ok(())
@@ -204,6 +212,10 @@ enum RenewalError {
     Keys(#[from] KeyFilesError),
     #[error(transparent)]
     Shared(#[from] SharedKeysError),
+    #[error(
+        "the peer requests a certificate for a key that it was not connected with; connect the clusters again"
+    )]
+    OtherKey,
     #[error("the peer's request cannot be signed")]
     Request(#[from] RequestError),
 }

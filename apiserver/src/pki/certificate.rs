@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 use std::time::SystemTime;
 
-use landbridge_kvstore_schema::Validity;
+use landbridge_kvstore_schema::{ClientKey, Validity};
 use rcgen::PublicKeyData;
+use sha2::{Digest, Sha256};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
@@ -63,6 +64,12 @@ impl Certificate {
     /// The common name of the subject. `None` if there is none, or more than one.
     pub fn common_name(&self) -> Option<&str> {
         self.common_name.as_deref()
+    }
+
+    /// The user and its public key. The user is empty unless there is one common name.
+    pub fn client_key(&self) -> ClientKey {
+        let fingerprint = Sha256::digest(self.parsed().public_key().raw).into();
+        ClientKey { user: self.common_name.clone().unwrap_or_default(), fingerprint }
     }
 
     pub fn validity(&self) -> Validity {

@@ -34,7 +34,7 @@ fn permissions_after(admission: Admission, user: &str) -> Option<Permissions> {
     let names = |names: [&str; 2]| names.map(|name| ObjectName::new(name).unwrap());
     let own = ClusterName::new(OWN).unwrap();
     let readers = [ClusterName::new("lyon").unwrap()];
-    access_rules(&own, admission, &names(["n1", "n11"]), &readers).of(Some(user)).ok()
+    access_rules(&own, admission, &names(["n1", "n11"]), &readers, []).of(Some(user)).ok()
 }
 
 fn allowed(check: impl Fn(&KeyRange) -> bool) -> Vec<&'static str> {

@@ -12,4 +12,5 @@ mod rebuild;
 mod refusals;
 mod renewal;
 mod replicas;
+mod revocation;
 mod takeover;

@@ -38,6 +38,8 @@ pub(crate) struct Connection {
     pub(crate) kv: KvClient,
     pub(crate) watch: WatchClient,
     pub(crate) lease: LeaseClient,
+    /// The client certificate, as in its file. Empty without TLS.
+    certificate: Vec<u8>,
 }
 
 /// Owns the current connection.
@@ -133,6 +135,14 @@ impl Connections {
         }
     }
 
+    /// Whether a new connection may be admitted, although the store denies this one: another replica may have complete records,
+    /// or a revoked certificate was replaced. It reads that small file without a thread, because denials are rare.
+    pub(crate) fn has_alternative(&self, denied: &Connection) -> bool {
+        let is_replaced =
+            |files: &TlsFiles| std::fs::read(&files.certificate).is_ok_and(|now| now != denied.certificate);
+        self.endpoints.len() > 1 || self.tls.as_ref().is_some_and(is_replaced)
+    }
+
     /// The error for a request that reached its deadline before it had a connection.
     pub(crate) fn deadline_error(&self, operation: &'static str, key: &str, after: Duration) -> ClientError {
         let state = self.lock();
@@ -150,8 +160,10 @@ impl Connections {
             .with_require_leader(true)
             .with_connect_timeout(CONNECT_TIMEOUT)
             .with_keep_alive(KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT);
+        let mut certificate = Vec::new();
         if let Some(files) = &self.tls {
-            options = options.with_tls(tls_options(files, call).await?);
+            certificate = read(&files.certificate, call).await?;
+            options = options.with_tls(tls_options(files, &certificate, call).await?);
         }
         // Without a user, this does not connect yet.
         let client = etcd_client::Client::connect([&call.endpoint], Some(options)).await;
@@ -162,6 +174,7 @@ impl Connections {
             kv: client.kv_client().max_decoding_message_size(MAX_MESSAGE_BYTES),
             watch: client.watch_client().max_decoding_message_size(MAX_MESSAGE_BYTES),
             lease: client.lease_client(),
+            certificate,
         })
     }
 
@@ -182,16 +195,15 @@ impl State {
     }
 }
 
-async fn tls_options(files: &TlsFiles, call: &Call) -> Result<TlsOptions, ClientError> {
-    let read = async |path: &Path| {
-        tokio::fs::read(path).await.map_err(|source| ClientError::TlsFile {
-            call: call.clone(),
-            path: path.to_owned(),
-            source: Arc::new(source),
-        })
-    };
-    let ca = Certificate::from_pem(read(&files.ca).await?);
-    let identity = Identity::from_pem(read(&files.certificate).await?, read(&files.key).await?);
+async fn read(path: &Path, call: &Call) -> Result<Vec<u8>, ClientError> {
+    let failed =
+        |source| ClientError::TlsFile { call: call.clone(), path: path.to_owned(), source: Arc::new(source) };
+    tokio::fs::read(path).await.map_err(failed)
+}
+
+async fn tls_options(files: &TlsFiles, certificate: &[u8], call: &Call) -> Result<TlsOptions, ClientError> {
+    let ca = Certificate::from_pem(read(&files.ca, call).await?);
+    let identity = Identity::from_pem(certificate, read(&files.key, call).await?);
     let uri: Uri = call.endpoint.parse().expect("endpoints are checked when the client is created");
     // IPv6 addresses have brackets in a URL, but not in a certificate.
     let host = uri.host().expect("endpoints are checked to have a host").trim_matches(['[', ']']);

@@ -109,11 +109,10 @@ impl Requests {
         Err(error)
     }
 
-    /// Drops the connection if the error is one of the connection, or if another endpoint may admit the user: a replica
-    /// with incomplete records refuses everybody.
+    /// Drops the connection if the error is one of the connection, or if a new one may be admitted.
     pub(crate) fn report(&self, connection: &Connection, error: &ClientError) {
         let is_refused = matches!(error, ClientError::PermissionDenied { .. });
-        if error.is_connection_error() || is_refused && self.connections.endpoints().len() > 1 {
+        if error.is_connection_error() || is_refused && self.connections.has_alternative(connection) {
             self.connections.failed(connection, error);
         } else {
             self.connections.succeeded(connection);

@@ -19,6 +19,7 @@
 //! landbridge/local/services/<namespace>/<service>  LocalService    frontends and local backends of a service
 //! landbridge/local/policies/<namespace>/<policy>   Policy          allowed and denied traffic
 //! landbridge/local/service-cidrs                   ServiceCidrs    CIDRs of the cluster IPs
+//! landbridge/local/revoked-keys/<user>/<hash>      empty           a ClientKey that no server accepts
 //! landbridge/health/<node>/report                  NodeReport      state of a node; has a lease
 //! landbridge/health/<node>/certificate             text            renewed certificate of the agent
 //! landbridge/config/peers/<cluster>                Peer            a cluster that this one reads
@@ -26,6 +27,7 @@
 //! landbridge/config/requested-peer-keys/<cluster>  encrypted       the same, without a certificate yet
 //! landbridge/config/certificate-authority          encrypted       CA of this cluster, once it was replaced
 //! landbridge/config/readers/<cluster>              Grantee         a cluster that may read this one
+//! landbridge/config/issued-keys/<user>/<hash>      empty           a ClientKey of such a cluster, or of an agent
 //! landbridge/config/invites/<id>                   Invite          lets one other cluster connect, once
 //! landbridge/config/service-addresses/<ns>/<name>  text            IPv4 cluster IP of a service
 //! landbridge/config/service-addresses6/<ns>/<name> text            IPv6 cluster IP of a service
@@ -56,10 +58,10 @@ pub use health::{
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
-    Affinity, BalanceAlgorithm, Entity, ExternalAccess, Failover, HostPort, IcmpType, LabelExpression,
-    LabelKey, LabelOperator, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort,
-    LocalService, NODE_PORTS, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, RateLimits, Selector,
-    ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, count_backends,
+    Affinity, BalanceAlgorithm, ClientKey, Entity, ExternalAccess, Failover, HostPort, IcmpType,
+    LabelExpression, LabelKey, LabelOperator, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod,
+    LocalPort, LocalService, NODE_PORTS, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, RateLimits,
+    Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, count_backends,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,

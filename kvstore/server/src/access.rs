@@ -61,7 +61,7 @@ pub enum AccessRules {
 }
 
 /// What one user may do. Several grants for one user add up.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
     /// The exact common name of the certificate.
     pub user: String,
@@ -71,7 +71,14 @@ pub struct Grant {
     pub read: Vec<KeyRange>,
     /// Keys that the user may put and delete.
     pub write: Vec<KeyRange>,
+    /// A certificate with one of these public keys has no permissions, whatever other grants say.
+    pub revoked: Vec<KeyFingerprint>,
+    /// If it is set, all other keys count as revoked.
+    pub only_key: Option<KeyFingerprint>,
 }
+
+/// SHA-256 of the `SubjectPublicKeyInfo` of a certificate.
+pub type KeyFingerprint = [u8; 32];
 
 /// Why a request is refused. The texts are part of etcd's API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -109,6 +116,12 @@ impl AccessRules {
         let read = grants.iter().flat_map(|grant| grant.read.iter().cloned()).collect();
         let write = grants.iter().flat_map(|grant| grant.write.iter().cloned()).collect();
         Ok(Permissions::from_rules(read, write))
+    }
+
+    fn is_revoked(&self, user: &str, key: &KeyFingerprint) -> bool {
+        let Self::ByUser(grants) = self else { return false };
+        let mut of_user = grants.iter().filter(|grant| grant.user == user);
+        of_user.any(|grant| grant.revoked.contains(key) || grant.only_key.is_some_and(|only| only != *key))
     }
 }
 

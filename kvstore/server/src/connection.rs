@@ -13,7 +13,6 @@ use tracing::warn;
 use crate::accept::AcceptedStream;
 use crate::access::Credentials;
 use crate::fair_semaphore::{FairPermit, FairSemaphore};
-use crate::tls;
 
 /// The user that a connection counts for. All connections without a certificate count for `None`.
 pub(crate) type User = Option<Arc<str>>;
@@ -41,8 +40,7 @@ impl Connection {
             AcceptedStream::Plain(_) => Credentials::default(),
             AcceptedStream::Tls { stream, names_user } => {
                 let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                let leaf = leaf.filter(|_| *names_user);
-                Credentials::from_certificate(leaf.map(|leaf| tls::user(leaf).unwrap_or_default()))
+                leaf.filter(|_| *names_user).map(Credentials::from_certificate).unwrap_or_default()
             }
         };
         let Some(permit) = permits.try_acquire(credentials.user.clone()) else {

@@ -36,7 +36,7 @@ mod tls_settings;
 mod transport;
 pub mod wal;
 
-pub use access::{Access, AccessRules, AuthOptions, Grant};
+pub use access::{Access, AccessRules, AuthOptions, Grant, KeyFingerprint};
 pub use auth_token::{AuthToken, AuthTokenError};
 pub use compaction::CompactionMode;
 pub use engine::backup;

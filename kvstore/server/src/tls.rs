@@ -25,10 +25,12 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{AlertDescription, CipherSuite, RootCertStore, ServerConfig};
+use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use self::names::NameVerifier;
 use self::self_signed::SelfSignedVerifier;
+use crate::access::KeyFingerprint;
 use crate::tls_settings::{AllowedNames, ClientCertificates, ServerTls};
 
 /// Why the certificate files cannot be used.
@@ -241,6 +243,11 @@ pub(crate) fn user(leaf: &CertificateDer<'_>) -> Option<Arc<str>> {
     let mut names = certificate.subject().iter_common_name();
     let name = names.next()?.as_str().ok()?;
     (names.next().is_none() && !name.is_empty()).then(|| name.into())
+}
+
+pub(crate) fn key_fingerprint(leaf: &CertificateDer<'_>) -> Option<KeyFingerprint> {
+    let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
+    Some(Sha256::digest(certificate.public_key().raw).into())
 }
 
 #[cfg(test)]

@@ -49,7 +49,12 @@ pub(super) fn problems(snapshot: &StatusSnapshot) -> Problems {
     for (name, validity) in &snapshot.certificates {
         let now = snapshot.now_seconds;
         let Some(when) = expiry(*validity, now) else { continue };
-        if *name != "ca" {
+        if let Some(user) = name.strip_prefix("user ") {
+            problems.push(&checks::APISERVER_CERTIFICATES, format!(
+                "the certificate of {user} {when}; issue a new one with landbridge-apiserver certificate --user {user}, or revoke \
+                 pki/manual/{user}.crt if it is not needed"
+            ));
+        } else if name != "ca" {
             problems.push(&checks::APISERVER_CERTIFICATES, format!(
                 "the {name} certificate of the apiserver {when}, because it could not be renewed; see the log"
             ));

@@ -67,7 +67,7 @@ fn snapshot() -> StatusSnapshot {
         services: [].into(),
         backends: Backends::default(),
         traffic: TrafficRecords::default(),
-        certificates: ["ca", "server"].map(|name| (name, valid_for(300))).into(),
+        certificates: ["ca", "server"].map(|name| (name.to_owned(), valid_for(300))).into(),
         other_problems: vec![],
         now_seconds: NOW,
         now: now + Duration::from_millis(300),
@@ -112,6 +112,10 @@ fn each_problem_is_reported() {
     only(
         |snapshot| snapshot.other_problems = vec![(&checks::OBJECTS, "shop.yaml:3".to_owned())],
         "shop.yaml:3",
+    );
+    only(
+        |snapshot| snapshot.certificates.push(("user local-paris".to_owned(), valid_for(1))),
+        "landbridge-apiserver certificate --user local-paris",
     );
     only(|snapshot| snapshot.certificates[0].1 = valid_for(1), "CA certificate expires in 24 hours");
     only(

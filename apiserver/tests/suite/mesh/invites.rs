@@ -4,11 +4,12 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use landbridge_apiserver::pki::KeyRequest;
 use landbridge_apiserver_api::invites::invites_client::InvitesClient;
 use landbridge_apiserver_api::invites::join_client::JoinClient;
 use landbridge_apiserver_api::invites::{CreateRequest, ListRequest, RevokeRequest};
 use landbridge_apiserver_api::v1::{
-    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, RequestCertificateRequest,
+    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, RemovePeerRequest, RequestCertificateRequest,
     SignCertificateRequest,
 };
 use landbridge_lab::wait_until_async;
@@ -174,4 +175,21 @@ async fn an_invite_is_for_one_cluster_and_ends() {
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     let listed = paris_invites.list(ListRequest {}).await.unwrap().into_inner().invites;
     assert_eq!(listed.iter().map(|invite| invite.for_cluster.as_str()).collect::<Vec<_>>(), ["lyon"]);
+}
+
+/// Each failed attempt leaves the record of a revoked key.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_invite_allows_few_attempts() {
+    let (paris, lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
+    let (token, _) = invite(&paris, "", 0).await;
+    let mut guest = Guest::new(&lyon, &token, "lyon").await;
+    for attempt in 0..=16 {
+        let certificate_request = KeyRequest::new().unwrap().request;
+        let request = guest.with(SignCertificateRequest { peer: "lyon".to_owned(), certificate_request });
+        let refusal = guest.join.sign_certificate(request).await.err().map(|status| status.code());
+        assert_eq!(refusal, (attempt == 16).then_some(Code::ResourceExhausted));
+        let request = guest.with(RemovePeerRequest { peer: "lyon".to_owned() });
+        guest.join.remove_peer(request).await.unwrap();
+    }
+    assert_eq!(paris.keys("landbridge/local/revoked-keys/").await.len(), 16);
 }

@@ -5,9 +5,13 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_apiserver::peers::key_files::KeyFiles;
 use landbridge_apiserver::pki::{Certificate, CertificateFiles, KeyRequest, Pki};
+use landbridge_apiserver::revocation::revoke;
+use landbridge_apiserver::users::User;
 use landbridge_apiserver_api::v1::{FinishCaReplacementRequest, StartCaReplacementRequest};
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
-use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord, NodeReport, StoreEndpoints};
+use landbridge_kvstore_schema::{
+    ClientKey, ClusterName, LandbridgeRecord, NodeReport, ObjectName, StoreEndpoints,
+};
 use landbridge_lab::wait_until_async;
 
 use super::cluster::{Cluster, connect};
@@ -66,6 +70,11 @@ async fn an_agent_gets_the_certificate_that_its_report_requests() {
     let signed = Certificate::from_pem(std::str::from_utf8(&signed.value).unwrap()).unwrap();
     signed.check_client("agent-paris1", &ca, SystemTime::now()).unwrap();
     assert!(signed.answers(&request).unwrap());
+
+    // The request was for another key, as a thief would send it.
+    let user = User::Agent(ObjectName::new("paris1").unwrap());
+    revoke(&paris.store, &user, &ClientKey { fingerprint: [7; 32], ..signed.client_key() }).await.unwrap();
+    assert!(paris.keys("landbridge/local/").await.contains(&signed.client_key().key(&ClientKey::revoked())));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,6 @@
 //! `landbridge/local/`: records for this cluster's own agents. Peers cannot read them.
 
+mod client_key;
 mod external_access;
 mod failover;
 mod load_balancing;
@@ -8,6 +9,7 @@ mod policy;
 mod service;
 mod service_cidrs;
 
+pub use client_key::ClientKey;
 pub use external_access::{ExternalAccess, NODE_PORTS, TrafficPolicy};
 pub use failover::Failover;
 pub use load_balancing::{BalanceAlgorithm, LoadBalancing};

@@ -6,15 +6,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 use landbridge_kvstore_store::auth::AuthStore;
 use tokio::sync::watch;
 
-use super::{Access, AccessError, AccessRules, AuthOptions, Credentials, Permissions};
+use super::{Access, AccessError, AccessRules, AuthOptions, Credentials, KeyFingerprint, Permissions};
 use crate::auth_token::AuthToken;
 use crate::engine::Engine;
 
 /// Users in the cache. There has to be a limit, since every certificate of the CA is a user.
 const MAX_CACHED_USERS: usize = 4096;
 
-/// The name of a user; `None` without certificate and token.
-type User = Option<Arc<str>>;
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct User {
+    /// `None` without certificate and token.
+    name: Option<Arc<str>>,
+    /// `None` if no certificate identifies the user.
+    key: Option<KeyFingerprint>,
+}
 
 /// Identifies users and knows their permissions.
 #[derive(Debug)]
@@ -68,7 +73,8 @@ impl Authorizer {
     /// # Errors
     /// [`AccessError::InvalidToken`], even if there is a valid certificate.
     pub(crate) fn identify(&self, credentials: &Credentials) -> Result<Identity, AccessError> {
-        let certified = Identity { user: credentials.user.clone(), revision: None };
+        let certified =
+            Identity { user: User { name: credentials.user.clone(), key: credentials.key }, revision: None };
         let (Some(options), Some(token)) = (&self.options, &credentials.token) else { return Ok(certified) };
         if !self.engine.auth().borrow().is_enabled() {
             return Ok(certified);
@@ -82,7 +88,7 @@ impl Authorizer {
             AuthToken::None => (None, None),
         };
         match user {
-            Some(user) => Ok(Identity { user: Some(user), revision }),
+            Some(user) => Ok(Identity { user: User { name: Some(user), key: None }, revision }),
             None => Err(AccessError::InvalidToken),
         }
     }
@@ -114,7 +120,7 @@ impl Authorizer {
 impl Identity {
     /// The name of the user, or an empty string.
     pub(crate) fn name(&self) -> &str {
-        self.user.as_deref().unwrap_or_default()
+        self.user.name.as_deref().unwrap_or_default()
     }
 }
 
@@ -135,11 +141,16 @@ impl PermissionCache {
         match source {
             Source::Rules(rules) => {
                 let rules = rules.borrow_and_update();
-                cached(rules.has_changed(), &|| rules.of(user.as_deref()))
+                cached(rules.has_changed(), &|| match user {
+                    User { name: Some(name), key: Some(key) } if rules.is_revoked(name, key) => {
+                        Err(AccessError::Denied)
+                    }
+                    User { name, .. } => rules.of(name.as_deref()),
+                })
             }
             Source::Store(auth) => {
                 let auth = auth.borrow_and_update();
-                cached(auth.has_changed(), &|| match user {
+                cached(auth.has_changed(), &|| match &user.name {
                     None if auth.is_enabled() => Err(AccessError::Anonymous),
                     user => Ok(Permissions::from_store(&auth, user.as_deref().unwrap_or_default())),
                 })

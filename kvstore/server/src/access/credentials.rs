@@ -3,12 +3,18 @@
 use std::sync::Arc;
 
 use http::{Extensions, HeaderMap};
+use rustls::pki_types::CertificateDer;
+
+use super::KeyFingerprint;
+use crate::tls;
 
 /// What a client proves its identity with: its certificate, and the token of the request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Credentials {
     /// The common name of the certificate, empty if it has none; `None` without a certificate.
     pub(crate) user: Option<Arc<str>>,
+    /// The public key of the certificate.
+    pub(crate) key: Option<KeyFingerprint>,
     pub(crate) token: Option<Arc<str>>,
 }
 
@@ -18,8 +24,8 @@ impl Credentials {
         extensions.get::<Self>().cloned().unwrap_or_default()
     }
 
-    pub(crate) fn from_certificate(user: Option<Arc<str>>) -> Self {
-        Self { user, token: None }
+    pub(crate) fn from_certificate(leaf: &CertificateDer<'_>) -> Self {
+        Self { user: Some(tls::user(leaf).unwrap_or_default()), key: tls::key_fingerprint(leaf), token: None }
     }
 
     /// Whether the certificate names a user. One without a name counts as no certificate where tokens are in

@@ -7,7 +7,7 @@ fn range(key: &'static str, end: &'static str) -> KeyRange {
 }
 
 fn grant(user: &str, read: &[KeyRange], write: &[KeyRange]) -> Grant {
-    Grant { user: user.into(), root: false, read: read.to_vec(), write: write.to_vec() }
+    Grant { user: user.into(), read: read.to_vec(), write: write.to_vec(), ..Grant::default() }
 }
 
 fn reader_of(ranges: &[KeyRange]) -> Permissions {
@@ -16,7 +16,7 @@ fn reader_of(ranges: &[KeyRange]) -> Permissions {
 
 #[test]
 fn only_users_with_a_grant_have_permissions() {
-    let root = Grant { user: "root".into(), root: true, read: Vec::new(), write: Vec::new() };
+    let root = Grant { user: "root".into(), root: true, ..Grant::default() };
     let rules = AccessRules::ByUser(vec![root, grant("u", &[], &[])]);
     assert_eq!(rules.of(None), Err(AccessError::Anonymous));
     assert_eq!(rules.of(Some("")), Err(AccessError::Anonymous));

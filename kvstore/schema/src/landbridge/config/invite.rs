@@ -18,6 +18,9 @@ pub struct Invite {
     /// The only cluster that may use it. `None` until the first one uses it.
     #[serde(default)]
     pub cluster: Option<ClusterName>,
+    /// Number of the certificates that it was used for.
+    #[serde(default)]
+    pub certificates: u32,
 }
 
 impl LandbridgeRecord for Invite {}

@@ -11,7 +11,7 @@ use crate::pki::{Ca, client_tls, connect};
 
 fn grant(user: &str, read: &[&str], write: &[&str]) -> Grant {
     let prefixes = |of: &[&str]| of.iter().map(|prefix| KeyRange::prefix(prefix.as_bytes())).collect();
-    Grant { user: user.to_owned(), root: false, read: prefixes(read), write: prefixes(write) }
+    Grant { user: user.to_owned(), read: prefixes(read), write: prefixes(write), ..Grant::default() }
 }
 
 /// `root` may do everything, `reader` reads `r/`, `writer` reads `r/` and writes `w/`.

@@ -173,7 +173,7 @@ async fn a_regular_file_at_the_path_of_a_peer_socket_is_kept() {
 #[tokio::test]
 async fn a_certificate_identifies_the_user_only_if_configured() {
     let ca = Ca::new("ours");
-    let root = Grant { user: "ada".to_owned(), root: true, read: Vec::new(), write: Vec::new() };
+    let root = Grant { user: "ada".to_owned(), root: true, ..Grant::default() };
     for names_user in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let clients = ClientCertificates::Required {

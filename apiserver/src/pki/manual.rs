@@ -1,0 +1,62 @@
+//! Certificates that an administrator has issued by hand. Nothing renews them, so the status shows when they expire.
+//!
+//! `pki/manual/<user>.crt` is a copy of the last one of each user. Agents are left out: they renew and report their own.
+
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use super::{Certificate, CertificateError, Pki, PkiError};
+use crate::private_files::{create_private_dir, read_text, remove_file, write_private};
+use crate::users::User;
+
+const FOLDER: &str = "manual";
+
+impl Pki {
+    /// Keeps a copy of a `certificate` (PEM) of [`Pki::issue_client`].
+    ///
+    /// # Errors
+    /// [`PkiError::File`].
+    pub fn keep_manual(&self, user: &User, certificate: &str) -> Result<(), PkiError> {
+        if self.manual_users().contains(&user.common_name(&self.cluster)) {
+            create_private_dir(&self.dir.join(FOLDER))?;
+            write_private(&self.manual_path(&user.common_name(&self.cluster)), certificate.as_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the copy of a certificate that is revoked.
+    ///
+    /// # Errors
+    /// [`PkiError::File`].
+    pub fn forget_manual(&self, revoked: &Certificate) -> Result<(), PkiError> {
+        let key = revoked.client_key();
+        if self.manual().any(|copy| copy.client_key() == key) {
+            remove_file(&self.manual_path(&key.user))?;
+        }
+        Ok(())
+    }
+
+    /// Whether a CA that is trusted has signed a certificate. It may have expired.
+    pub fn has_signed(&self, certificate: &Certificate) -> bool {
+        self.current().trusted.iter().any(|ca| {
+            !matches!(
+                certificate.check_signed_by(ca, SystemTime::UNIX_EPOCH),
+                Err(CertificateError::OtherCa { .. })
+            )
+        })
+    }
+
+    /// The copies, without those of a CA that was replaced.
+    pub(crate) fn manual(&self) -> impl Iterator<Item = Certificate> {
+        let read = |user: String| Certificate::from_pem(&read_text(&self.manual_path(&user)).ok()?).ok();
+        self.manual_users().into_iter().filter_map(read).filter(|copy| self.has_signed(copy))
+    }
+
+    fn manual_users(&self) -> [String; 3] {
+        [User::Admin, User::Hubble, User::Local].map(|user| user.common_name(&self.cluster))
+    }
+
+    fn manual_path(&self, user: &str) -> PathBuf {
+        self.dir.join(FOLDER).join(format!("{user}.crt"))
+    }
+}

@@ -1,0 +1,61 @@
+//! The public keys in certificates of clients: those that are revoked, and those that clients have requested certificates for.
+
+use std::fmt::Write;
+
+use super::super::folder;
+use crate::{Area, KeyPrefix};
+
+/// The public key of a user. It stays when a certificate is renewed.
+///
+/// The user is part of it, because a connected cluster can get a certificate for the public key of somebody else.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClientKey {
+    /// The common name of the certificate.
+    pub user: String,
+    /// SHA-256 of the certificate's `SubjectPublicKeyInfo`, as in RFC 7469, section 2.4.
+    pub fingerprint: [u8; 32],
+}
+
+impl ClientKey {
+    /// Prefix of the keys that no server of the cluster accepts. Their records are empty, and stay forever.
+    pub fn revoked() -> KeyPrefix {
+        folder(Area::Local, "revoked-keys")
+    }
+
+    /// Prefix of the keys that connected clusters and agents have requested certificates for. Their records are empty.
+    pub fn issued() -> KeyPrefix {
+        folder(Area::Config, "issued-keys")
+    }
+
+    /// Key of the record below one of these prefixes.
+    pub fn key(&self, prefix: &KeyPrefix) -> String {
+        self.fingerprint.iter().fold(format!("{prefix}{}/", self.user), |mut key, byte| {
+            write!(key, "{byte:02x}").expect("writing to a string cannot fail");
+            key
+        })
+    }
+
+    /// Parses the result of [`ClientKey::key`].
+    pub fn from_key(prefix: &KeyPrefix, key: &str) -> Option<Self> {
+        let (user, hex) = key.strip_prefix(prefix.as_str())?.rsplit_once('/')?;
+        let bytes =
+            hex.as_bytes().chunks(2).map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok());
+        let fingerprint = bytes.collect::<Option<Vec<_>>>()?.try_into().ok()?;
+        Some(Self { user: user.to_owned(), fingerprint })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_round_trip() {
+        let client = ClientKey { user: "admin-paris".to_owned(), fingerprint: [0x0a; 32] };
+        let key = client.key(&ClientKey::revoked());
+        assert_eq!(key, format!("landbridge/local/revoked-keys/admin-paris/{}", "0a".repeat(32)));
+        assert_eq!(ClientKey::from_key(&ClientKey::revoked(), &key), Some(client));
+        assert_eq!(ClientKey::from_key(&ClientKey::issued(), &key), None);
+        assert_eq!(ClientKey::from_key(&ClientKey::revoked(), &key[..key.len() - 2]), None);
+    }
+}
