@@ -54,7 +54,7 @@ impl Header {
             (Some(_), Some(_)) => false,
             (Some(_), None) => self.name.is_some() && !has_name,
             (None, Some(kind)) => !is_supported(kind) && !kind.ends_with("List"),
-            (None, None) => !has_name,
+            (None, None) => self.metadata.is_none(),
         }
     }
 }
