@@ -16,6 +16,7 @@ use landbridge_apiserver::users::User;
 use landbridge_apiserver::{revocation, source};
 use landbridge_daemon::{LogArgs, shutdown_signal};
 use landbridge_kvstore_client::{ClientOptions, KvClient};
+use landbridge_kvstore_schema::ClusterName;
 use landbridge_kvstore_server::raise_open_files;
 use tracing::info;
 
@@ -39,6 +40,27 @@ enum Command {
     Check(CheckArgs),
 }
 
+#[derive(Args)]
+struct PkiArgs {
+    /// Data directory of the apiserver
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_DATA_DIR",
+        value_name = "DIR",
+        default_value = DEFAULT_DATA_DIR
+    )]
+    data_dir: PathBuf,
+}
+
+impl PkiArgs {
+    /// Returns the cluster of the data directory, and its CA.
+    fn load(&self, now: SystemTime) -> anyhow::Result<(ClusterName, Pki)> {
+        let (cluster, _) = cluster_of(&self.data_dir)?;
+        let pki = Pki::load(&self.data_dir.join("pki"), &cluster, now)?;
+        Ok((cluster, pki))
+    }
+}
+
 /// Issue a client certificate for the cluster's store
 ///
 /// The cluster's CA signs it. The apiserver may run at the same time.
@@ -56,14 +78,8 @@ struct CertificateArgs {
     /// Directory for ca.crt, client.crt and client.key
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// Data directory of the apiserver
-    #[arg(
-        long,
-        env = "LANDBRIDGE_APISERVER_DATA_DIR",
-        value_name = "DIR",
-        default_value = DEFAULT_DATA_DIR
-    )]
-    data_dir: PathBuf,
+    #[command(flatten)]
+    pki: PkiArgs,
     /// Validity of the certificate, from 10m to 365d [default: 365d]
     ///
     /// Agents renew theirs when two thirds of the time are over. Replace all others yourself: `clusterctl status` warns before
@@ -94,14 +110,8 @@ struct RevokeArgs {
     /// URL of the cluster's store
     #[arg(long, value_name = "URL", default_value = "https://127.0.0.1:2379")]
     store: String,
-    /// Data directory of the apiserver
-    #[arg(
-        long,
-        env = "LANDBRIDGE_APISERVER_DATA_DIR",
-        value_name = "DIR",
-        default_value = DEFAULT_DATA_DIR
-    )]
-    data_dir: PathBuf,
+    #[command(flatten)]
+    pki: PkiArgs,
 }
 
 /// Validate Kubernetes manifests and print their problems
@@ -151,7 +161,8 @@ async fn serve(args: ServeArgs) -> anyhow::Result<()> {
 }
 
 fn certificate(args: &CertificateArgs) -> anyhow::Result<()> {
-    let (cluster, _) = cluster_of(&args.data_dir)?;
+    let now = SystemTime::now();
+    let (cluster, pki) = args.pki.load(now)?;
     let user = User::parse(&cluster, &args.user)?;
     if let User::Remote(peer) = &user {
         bail!(
@@ -160,8 +171,7 @@ fn certificate(args: &CertificateArgs) -> anyhow::Result<()> {
             args.user
         );
     }
-    let now = SystemTime::now();
-    let pki = Pki::load(&args.data_dir.join("pki"), &cluster, now)?.limit_validity(args.certificate_validity);
+    let pki = pki.limit_validity(args.certificate_validity);
     let credentials = pki.issue_client(&user, now)?;
     create_dir_all(&args.out).with_context(|| format!("--out: cannot create {}", args.out.display()))?;
     credentials.write_to(&args.out)?;
@@ -170,8 +180,8 @@ fn certificate(args: &CertificateArgs) -> anyhow::Result<()> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
-    let (cluster, _) = cluster_of(&args.data_dir)?;
-    let pki = Pki::load(&args.data_dir.join("pki"), &cluster, SystemTime::now())?;
+    let now = SystemTime::now();
+    let (cluster, pki) = args.pki.load(now)?;
     let file = format!("--certificate: {}", args.certificate.display());
     let certificate = read_certificate(&args.certificate).context(file.clone())?;
     ensure!(
@@ -180,7 +190,7 @@ async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
     );
     let key = certificate.client_key();
     let user = User::parse(&cluster, &key.user).context(file.clone())?;
-    let admin = pki.admin(SystemTime::now())?;
+    let admin = pki.admin(now)?;
     ensure!(
         read_certificate(&admin.certificate)?.client_key() != key,
         "{file} is the certificate of this apiserver, which cannot run without it; replace the CA instead"

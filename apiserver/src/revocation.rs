@@ -26,8 +26,25 @@ pub(crate) async fn add_issued(store: &KvClient, key: &ClientKey) -> Result<(), 
     store.put(&key.key(&ClientKey::issued()), Vec::new(), None).await.map(drop)
 }
 
-/// Returns the keys of a user that [`add_issued`] has got.
-pub(crate) async fn issued(store: &KvClient, user: &str) -> Result<Vec<ClientKey>, ClientError> {
+/// Like [`add_issued`], unless the user has `max_keys` other keys. Returns whether the key has a record now.
+pub(crate) async fn add_issued_within(
+    store: &KvClient,
+    key: &ClientKey,
+    max_keys: usize,
+) -> Result<bool, ClientError> {
+    let issued = issued(store, &key.user).await?;
+    if issued.contains(key) {
+        return Ok(true);
+    }
+    let has_room = issued.len() < max_keys;
+    if has_room {
+        add_issued(store, key).await?;
+    }
+    Ok(has_room)
+}
+
+/// Returns the keys of a user that [`add_issued`] has recorded.
+async fn issued(store: &KvClient, user: &str) -> Result<Vec<ClientKey>, ClientError> {
     let prefix = ClientKey::issued();
     let records = store.list(&format!("{prefix}{user}/")).await?.key_values;
     Ok(records.iter().filter_map(|record| ClientKey::from_key(&prefix, &record.key)).collect())

@@ -64,14 +64,10 @@ async fn answer(pki: &Pki, store: &KvClient, node: &ObjectName, now: SystemTime)
     let certificate = pki.sign_agent_request(node, &request, ADMIN_VALIDITY, now)?;
     // A thief of the agent's key can request a certificate for another one. A revocation has to cover that.
     let client_key = Certificate::from_pem(&certificate)?.client_key();
-    let issued = revocation::issued(store, &client_key.user).await?;
-    if !issued.contains(&client_key) {
-        ensure!(
-            issued.len() < MAX_KEYS,
-            "it has had {MAX_KEYS} keys: revoke its certificate, and issue a new one"
-        );
-        revocation::add_issued(store, &client_key).await?;
-    }
+    ensure!(
+        revocation::add_issued_within(store, &client_key, MAX_KEYS).await?,
+        "it has had {MAX_KEYS} keys: revoke its certificate, and issue a new one"
+    );
     let lease = store.keep_lease(ANSWER_TTL).await?;
     store.put(&key, certificate, Some(lease.id())).await?;
     info!(%node, "renewed the certificate of an agent");

@@ -170,10 +170,8 @@ impl Renewal {
         let certificate = self.keys.pki.sign_request(&self.peer, &request, now)?;
         // A disconnect has to revoke the key.
         let client_key = Certificate::from_pem(&certificate).expect("the CA has just signed it").client_key();
-        match &revocation::issued(&self.local_store, &client_key.user).await?[..] {
-            [] => revocation::add_issued(&self.local_store, &client_key).await?,
-            issued if issued.contains(&client_key) => {}
-            _ => return Err(RenewalError::OtherKey),
+        if !revocation::add_issued_within(&self.local_store, &client_key, 1).await? {
+            return Err(RenewalError::OtherKey);
         }
         self.local_store.put(&key.to_string(), certificate, None).await?;
         info!(cluster = %self.peer, "signed a new certificate for a connected cluster");

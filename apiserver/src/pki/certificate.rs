@@ -125,15 +125,19 @@ impl Certificate {
         self.check_signed_by(self, now)
     }
 
+    /// Whether `ca` has signed the certificate. It may have expired.
+    pub(super) fn is_signed_by(&self, ca: &Self) -> bool {
+        let (parsed, signer) = (self.parsed(), ca.parsed());
+        parsed.issuer().as_raw() == signer.subject().as_raw()
+            && parsed.verify_signature(Some(signer.public_key())).is_ok()
+    }
+
     /// Checks that `ca` signed the certificate, and that it is valid now.
     ///
     /// # Errors
     /// [`CertificateError`].
     pub fn check_signed_by(&self, ca: &Self, now: SystemTime) -> Result<(), CertificateError> {
-        let (parsed, signer) = (self.parsed(), ca.parsed());
-        if parsed.issuer().as_raw() != signer.subject().as_raw()
-            || parsed.verify_signature(Some(signer.public_key())).is_err()
-        {
+        if !self.is_signed_by(ca) {
             return Err(CertificateError::OtherCa { fingerprint: ca.fingerprint() });
         }
         let (Validity { from, until }, now) = (self.validity(), seconds(now));

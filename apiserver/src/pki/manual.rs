@@ -3,9 +3,8 @@
 //! `pki/manual/<user>.crt` is a copy of the last one of each user. Agents are left out: they renew and report their own.
 
 use std::path::PathBuf;
-use std::time::SystemTime;
 
-use super::{Certificate, CertificateError, Pki, PkiError};
+use super::{Certificate, Pki, PkiError};
 use crate::private_files::{create_private_dir, read_text, remove_file, write_private};
 use crate::users::User;
 
@@ -38,12 +37,7 @@ impl Pki {
 
     /// Whether a CA that is trusted has signed a certificate. It may have expired.
     pub fn has_signed(&self, certificate: &Certificate) -> bool {
-        self.current().trusted.iter().any(|ca| {
-            !matches!(
-                certificate.check_signed_by(ca, SystemTime::UNIX_EPOCH),
-                Err(CertificateError::OtherCa { .. })
-            )
-        })
+        self.current().trusted.iter().any(|ca| certificate.is_signed_by(ca))
     }
 
     /// The copies, without those of a CA that was replaced.
