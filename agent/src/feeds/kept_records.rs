@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use landbridge_kvstore_client::FeedEvent;
 use landbridge_kvstore_schema::cluster_of_lost_cache_key;
 
-/// The deleted keys of each cluster whose records are lost.
+/// Holds back deletions. It maps the name of a cluster to the keys that the store has lost and the agent still uses.
 #[derive(Debug, Default)]
 pub(super) struct KeptRecords(BTreeMap<String, BTreeSet<String>>);
 
@@ -20,7 +20,7 @@ impl KeptRecords {
             FeedEvent::Upsert(record) => {
                 if let Some(cluster) = cluster_of_lost_cache_key(&record.key) {
                     self.0.entry(cluster.to_owned()).or_default();
-                } else if let Some(deleted) = self.deleted_beside(&record.key) {
+                } else if let Some(deleted) = self.held_deletions(&record.key) {
                     deleted.remove(&record.key);
                 }
             }
@@ -29,7 +29,7 @@ impl KeptRecords {
                     let deleted = self.0.remove(cluster).into_iter().flatten();
                     // An address is deleted before its identity.
                     released.extend(deleted.rev().map(|key| FeedEvent::Delete { key, revision: *revision }));
-                } else if let Some(deleted) = self.deleted_beside(key) {
+                } else if let Some(deleted) = self.held_deletions(key) {
                     deleted.insert(key.clone());
                     is_kept = true;
                 }
@@ -39,8 +39,8 @@ impl KeptRecords {
         released.into_iter().chain((!is_kept).then_some(event))
     }
 
-    /// The deleted keys of the cluster that has this key, if its records are lost.
-    fn deleted_beside(&mut self, key: &str) -> Option<&mut BTreeSet<String>> {
+    /// Returns the deletions that are held back for the cluster of `key`. `None` unless the store has lost its records.
+    fn held_deletions(&mut self, key: &str) -> Option<&mut BTreeSet<String>> {
         // cilium/cache/<kind>/v1/<cluster>/…
         self.0.get_mut(key.strip_prefix("cilium/cache/")?.split('/').nth(2)?)
     }

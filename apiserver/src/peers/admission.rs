@@ -190,8 +190,9 @@ fn admit_node(rules: &AdmissionRules, node: &Node) -> Result<Admitted, Refusal> 
     if node.addresses.len() > MAX_NODE_ADDRESSES {
         return Err(Refusal::TooManyAddresses { addresses: node.addresses.len() });
     }
-    if cidrs_of(node) > MAX_NODE_CIDRS {
-        return Err(Refusal::TooManyNodeCidrs { cidrs: cidrs_of(node) });
+    let cidrs = cidrs_of(node);
+    if cidrs > MAX_NODE_CIDRS {
+        return Err(Refusal::TooManyNodeCidrs { cidrs });
     }
     node.pod_cidrs().try_for_each(|range| rules.check_pod_range("AllocCIDR", &range))?;
 

@@ -28,15 +28,15 @@ impl DirectoryBrake {
         let was_holding = self.brake.is_holding();
         let earlier =
             self.earlier.take().filter(|(since, _)| was_holding || now.duration_since(*since) < WINDOW);
-        let (since, earlier) = earlier.unwrap_or_else(|| (now, Arc::clone(known)));
         let last = removals(known, next);
+        let in_window = earlier.as_ref().map_or(last, |(_, earlier)| removals(earlier, next));
         // Administrators remove nodes one after the other.
-        let in_window = removals(&earlier, next).map(|removal| Removal { are_nodes: false, ..removal });
+        let in_window = in_window.map(|removal| Removal { are_nodes: false, ..removal });
         let continued =
             in_window.into_iter().zip(last).filter(|(_, last)| last.missing > 0).map(|(all, _)| all);
         let holds = self.brake.holds(last.into_iter().chain(continued), now);
         if holds || (!was_holding && in_window.iter().any(|removal| removal.missing > 0)) {
-            self.earlier = Some((since, earlier));
+            self.earlier = earlier.or_else(|| Some((now, Arc::clone(known))));
         }
         holds.then(|| {
             keep_missing(known, next);
