@@ -26,16 +26,18 @@ export function Numbers({ totals: { rate: connections, p50, p99, dropRate } }: {
 
 const [WIDTH, HEIGHT] = [320, 44];
 
-/** Connections per second over the last minutes. */
+/** Connections per second over the last minutes. It has its size from the start, so that nothing below it moves. */
 export function Chart({ links }: { links: Link[] }) {
   const length = Math.max(0, ...links.map((link) => link.rates.length));
-  if (length < 3) return null;
+  if (length === 0) return null;
   const sums = Array.from({ length }, (_, index) =>
     links.reduce((sum, { rates }) => sum + (rates[index - length + rates.length] ?? 0), 0),
   );
+  // A line needs two points.
+  if (length === 1) sums.push(...sums);
   const highest = Math.max(...sums, 1e-9);
   const points = sums.map((sum, index) => {
-    const x = (index / (length - 1)) * WIDTH;
+    const x = (index / (sums.length - 1)) * WIDTH;
     return `${x.toFixed(1)},${(HEIGHT - 1 - (sum / highest) * (HEIGHT - 4)).toFixed(1)}`;
   });
   return (

@@ -44,6 +44,12 @@ export async function hasText(page: Page, selector: string, text: string): Promi
   });
 }
 
+/** Presses a button with the keyboard. A click can miss it, if live data moves it at that moment. */
+export async function press(page: Page, selector: string): Promise<void> {
+  const button = await page.waitForSelector(selector);
+  await button?.press("Enter");
+}
+
 export const setScheme = (page: Page, value: "light" | "dark"): Promise<void> =>
   page.emulateMediaFeatures([{ name: "prefers-color-scheme", value }]);
 

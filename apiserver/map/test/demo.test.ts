@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { test } from "node:test";
-import { arc, card, hasText, screenshot, withPage } from "./browser.ts";
+import { arc, card, hasText, press, screenshot, withPage } from "./browser.ts";
 
 const { CLUSTERCTL: clusterctl = "clusterctl", LANDBRIDGE_MAP: url = "" } = process.env;
 
@@ -25,13 +25,13 @@ test("the map shows both clusters, a drop with its policy, and a failover", asyn
 
       await page.waitForSelector(`${card("pod:a/shop/web")}:not([data-verdict="allowed"])`);
       const drops = ".details .list button[data-verdict*=dropped], .details .list button:has(.bad)";
-      await page.waitForSelector(drops);
-      await page.click(drops);
+      await press(page, drops);
       await hasText(page, ".drops", "Policy denied");
       await hasText(page, ".drops", "CiliumNetworkPolicy shop/db");
       await hasText(page, ".flows li", "policy denied");
-      await page.click(".why button");
-      await hasText(page, ".answer", "The connection fails");
+      await page.waitForSelector(".why:valid");
+      await press(page, ".why button");
+      await hasText(page, ".why + [role=status]", "The connection fails");
       await screenshot(page, "demo-why");
       await page.keyboard.press("Escape");
 

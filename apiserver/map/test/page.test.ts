@@ -63,6 +63,21 @@ test("a dropped connection leads to its policy, flows, and the answer of `why`",
   });
 });
 
+test("the form of `why` does not move while the chart gets its first points", async () => {
+  send(shop());
+  await withPage(server.url, async (page) => {
+    const dropped = arc("pod:a/shop/reports", "pod:a/shop/db");
+    await page.waitForSelector(dropped);
+    await page.click(`${dropped} .target`);
+    await page.waitForSelector(".why");
+    const top = () => page.$eval(".why", (form) => form.getBoundingClientRect().top);
+    const before = await top();
+    for (let interval = 0; interval < 3; interval++) send(shop());
+    await page.waitForFunction(() => document.querySelector("polyline")?.points.length === 4);
+    assert.equal(await top(), before);
+  });
+});
+
 test("a failover is visible at once, in light and dark", async () => {
   send(shop());
   await withPage(server.url, async (page) => {
