@@ -334,7 +334,7 @@ impl PeerWatchers {
         let (state_sender, state) = watch::channel(PeerState::new());
         // The address may be that of a load balancer, which the certificate does not have.
         let tls = client_files(self.context.keys.files.of(name), Some(store_name(name)));
-        let client = KvClient::new(ClientOptions {
+        let client = KvClient::untrusted(ClientOptions {
             endpoints: peer.endpoints.clone(),
             tls: Some(tls.clone()),
             request_timeout: REQUEST_TIMEOUT,

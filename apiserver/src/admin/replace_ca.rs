@@ -106,7 +106,7 @@ impl AdminContext {
 
     /// Reads the serial number of this cluster's CA that a peer uses.
     async fn ca_used_by(&self, name: &ClusterName, peer: &Peer) -> Option<String> {
-        let client = KvClient::new(ClientOptions {
+        let client = KvClient::untrusted(ClientOptions {
             endpoints: peer.endpoints.clone(),
             tls: Some(client_files(self.keys.files.of(name), Some(store_name(name)))),
             request_timeout: PEER_TIMEOUT,

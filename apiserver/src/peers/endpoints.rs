@@ -108,7 +108,7 @@ impl EndpointUpdater {
 
     /// Whether the store of the peer serves these addresses. With wrong ones, this cluster could not get others any more.
     async fn responds(&self, endpoints: &[String], tls: TlsFiles) -> bool {
-        let client = KvClient::new(ClientOptions {
+        let client = KvClient::untrusted(ClientOptions {
             endpoints: endpoints.to_vec(),
             tls: Some(tls),
             request_timeout: REQUEST_TIMEOUT,

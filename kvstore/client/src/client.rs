@@ -19,13 +19,17 @@ use crate::key_value::{Creation, Header, KeyValue, Listing, Probe};
 use crate::lease::{self, LeaseKeeper};
 use crate::leased_keys::LeasedKeys;
 use crate::options::{ClientOptions, OptionsError};
-use crate::page::{PAGE_KEYS, Page, Position};
+use crate::page::{Page, PageLimit, Position};
 use crate::request::{Effect, Requests, ResponseError};
 
 /// A key that every user of a Landbridge store may read. It does not have to exist.
 const PROBE_KEY: &str = "cilium/.heartbeat";
 /// How often a list restarts because a compaction removed its revision.
 const MAX_LIST_RESTARTS: u32 = 3;
+/// Pages and batches of events can contain many values of up to 1.5 MiB.
+const MAX_MESSAGE_BYTES: usize = 1 << 30;
+/// The default of gRPC. A message of empty events needs almost 100 times its size when it is decoded.
+const MAX_UNTRUSTED_MESSAGE_BYTES: usize = 4 << 20;
 
 /// Client of one store. Clones share its connection.
 ///
@@ -55,14 +59,28 @@ impl KvClient {
         Self::with_seed(options, fastrand::u64(..))
     }
 
+    /// Like [`Self::new`], for a store that may be hostile: it refuses responses of more than 4 MiB.
+    ///
+    /// Lists then use smaller pages, and a feed lists its keys again if it cannot receive a batch of events.
+    ///
+    /// # Errors
+    /// [`OptionsError`].
+    pub fn untrusted(options: ClientOptions) -> Result<Self, OptionsError> {
+        Self::with_limit(options, MAX_UNTRUSTED_MESSAGE_BYTES, Rng::new())
+    }
+
     /// Like [`Self::new`], with reproducible randomness for tests.
     ///
     /// # Errors
     /// [`OptionsError`].
     pub fn with_seed(options: ClientOptions, seed: u64) -> Result<Self, OptionsError> {
+        Self::with_limit(options, MAX_MESSAGE_BYTES, Rng::with_seed(seed))
+    }
+
+    fn with_limit(options: ClientOptions, max_message_bytes: usize, rng: Rng) -> Result<Self, OptionsError> {
         options.check()?;
         let ClientOptions { endpoints, tls, request_timeout } = options;
-        let connections = Connections::new(endpoints, tls, Rng::with_seed(seed));
+        let connections = Connections::new(endpoints, tls, max_message_bytes, rng);
         Ok(Self { requests: Arc::new(Requests::new(connections, request_timeout)), fence: None })
     }
 
@@ -101,11 +119,12 @@ impl KvClient {
 
     async fn list_once(&self, prefix: &str) -> Result<Listing, ClientError> {
         let range = KeyRange::of_prefix(prefix);
-        let first = self.page(prefix, &range, None).await?;
+        let mut limit = PageLimit::default();
+        let first = self.page(prefix, &range, None, &mut limit).await?;
         let (cluster_id, revision) = (first.header.cluster_id, first.header.revision);
         let (mut key_values, mut next) = (first.key_values, first.next);
         while let Some(start) = next {
-            let page = self.page(prefix, &range, Some(Position { start, revision })).await?;
+            let page = self.page(prefix, &range, Some(Position { start, revision }), &mut limit).await?;
             if page.header.cluster_id != cluster_id {
                 let call = self.requests.unsent("list", prefix);
                 let message = "the endpoint belongs to another cluster now".to_owned();
@@ -123,14 +142,22 @@ impl KvClient {
         prefix: &str,
         range: &KeyRange,
         position: Option<Position>,
+        limit: &mut PageLimit,
     ) -> Result<Page, ClientError> {
-        let options = GetOptions::new().with_range(range.end.clone()).with_limit(PAGE_KEYS);
+        let options = GetOptions::new().with_range(range.end.clone());
         let (start, options) = match position {
             None => (range.start.clone(), options),
             Some(Position { start, revision }) => (start, options.with_revision(revision)),
         };
         let check = |response| Page::from_wire(range, &start, response);
-        let page = self.range("list", prefix, start.clone(), options, check).await?;
+        let page = loop {
+            let options = options.clone().with_limit(limit.keys());
+            match self.range("list", prefix, start.clone(), options, check).await {
+                Err(ClientError::TooLarge { .. }) if limit.keys() > 1 => limit.decrease(),
+                page => break page?,
+            }
+        };
+        limit.increase();
         self.requests.note_skipped(prefix, &page.skipped);
         Ok(page)
     }

@@ -29,8 +29,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A connection without a response to a ping for this long is broken.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pages and batches of events can contain many values of up to 1.5 MiB. The library's default is 4 MiB.
-const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
 pub(crate) struct Connection {
     number: u64,
@@ -47,6 +45,8 @@ pub(crate) struct Connections {
     /// In the order in which they are tried.
     endpoints: Vec<String>,
     tls: Option<TlsFiles>,
+    /// Larger responses are refused before they are read.
+    max_message_bytes: usize,
     state: Mutex<State>,
 }
 
@@ -61,11 +61,16 @@ struct State {
 
 impl Connections {
     /// `endpoints` must be valid, and at least one.
-    pub(crate) fn new(mut endpoints: Vec<String>, tls: Option<TlsFiles>, mut rng: Rng) -> Self {
+    pub(crate) fn new(
+        mut endpoints: Vec<String>,
+        tls: Option<TlsFiles>,
+        max_message_bytes: usize,
+        mut rng: Rng,
+    ) -> Self {
         rng.shuffle(&mut endpoints);
         let rotation = Rotation::new(endpoints.len());
         let state = Mutex::new(State { current: None, opened: 0, rotation, last_failure: None, rng });
-        Self { endpoints, tls, state }
+        Self { endpoints, tls, max_message_bytes, state }
     }
 
     pub(crate) fn endpoints(&self) -> &[String] {
@@ -171,8 +176,8 @@ impl Connections {
         Ok(Connection {
             number: 0,
             endpoint: call.endpoint.clone(),
-            kv: client.kv_client().max_decoding_message_size(MAX_MESSAGE_BYTES),
-            watch: client.watch_client().max_decoding_message_size(MAX_MESSAGE_BYTES),
+            kv: client.kv_client().max_decoding_message_size(self.max_message_bytes),
+            watch: client.watch_client().max_decoding_message_size(self.max_message_bytes),
             lease: client.lease_client(),
             certificate,
         })

@@ -60,6 +60,9 @@ pub enum ClientError {
         /// The store's message.
         message: String,
     },
+    /// The response was not read. A write may have been applied.
+    #[error("{call}: the response is too large")]
+    TooLarge { call: Call },
     /// The response violates the API.
     #[error("{call}: invalid response: {reason}")]
     Malformed { call: Call, reason: &'static str },
@@ -78,6 +81,7 @@ impl ClientError {
             Self::Disconnected { .. }
             | Self::TimedOut { .. }
             | Self::Unavailable { .. }
+            | Self::TooLarge { .. }
             | Self::Malformed { .. } => true,
             // Codes that say nothing about whether the request was applied.
             Self::Refused { code, .. } => matches!(
@@ -113,6 +117,7 @@ impl ClientError {
             | Self::LockLost { .. }
             | Self::RevisionGone { .. }
             | Self::Refused { .. }
+            | Self::TooLarge { .. }
             | Self::WatchCanceled { .. } => false,
         }
     }
@@ -141,6 +146,10 @@ impl ClientError {
             Code::NotFound if message.ends_with("requested lease not found") => Self::LeaseNotFound { call },
             Code::OutOfRange if message.contains("mvcc: required revision") => {
                 Self::RevisionGone { call, message }
+            }
+            // From the decoder of tonic.
+            Code::OutOfRange if message.contains("decoded message length too large") => {
+                Self::TooLarge { call }
             }
             code => Self::Refused { call, code, message },
         }

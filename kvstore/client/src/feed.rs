@@ -27,9 +27,14 @@ use crate::client::KvClient;
 use crate::error::ClientError;
 use crate::key_range::KeyRange;
 use crate::key_value::KeyValue;
+use crate::page::PageLimit;
 
 /// Slightly more than a page.
 const QUEUE_LEN: usize = 512;
+/// After events of this size, the task waits until the queue is empty.
+const QUEUE_BYTES: usize = 4 << 20;
+/// How often the revision of the store is read while no watch can start.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event of a [`Feed`].
 #[derive(Clone, Debug)]
@@ -59,6 +64,17 @@ pub enum FeedEvent {
     Interrupted { error: ClientError },
     /// There are more keys than the feed may have, see [`KvClient::feed_with_limit`]. No event follows.
     TooManyKeys { limit: usize },
+}
+
+impl FeedEvent {
+    /// The size of its key and value.
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Upsert(key_value) => key_value.key.len() + key_value.value.len(),
+            Self::Delete { key, .. } => key.len(),
+            _ => 0,
+        }
+    }
 }
 
 /// The keys with a prefix and all their changes, see [`KvClient::feed`]. Dropping it stops its task.
@@ -102,20 +118,26 @@ impl Source {
     async fn run(self, events: mpsc::Sender<FeedEvent>, mut rng: Rng) {
         let prefix = &self.prefix;
         let mut state = FeedState::new(self.max_keys);
-        let mut watch = None;
+        let (mut watch, mut page_limit, mut queued_bytes) = (None, PageLimit::default(), 0);
         loop {
             let step = state.step();
-            let input = self.act(step, &mut watch).await.unwrap_or_else(|error| match error {
-                ClientError::RevisionGone { .. } => Input::Compacted,
-                error => Input::Failed(error),
-            });
+            let input =
+                self.act(step, &mut watch, &mut page_limit).await.unwrap_or_else(|error| match error {
+                    ClientError::RevisionGone { .. } => Input::Compacted,
+                    error => Input::Failed(error),
+                });
             let ends_watch = matches!(input, Input::Failed(_) | Input::Compacted);
             let failures = state.failures();
             for event in state.handle(input) {
                 let is_last = matches!(event, FeedEvent::TooManyKeys { .. });
+                queued_bytes += event.bytes();
                 if events.send(event).await.is_err() || is_last {
                     return;
                 }
+            }
+            if queued_bytes > QUEUE_BYTES {
+                queued_bytes = 0;
+                drop(events.reserve_many(QUEUE_LEN).await);
             }
             let relists = watch.is_some() && matches!(state.step(), Step::List(_));
             if relists {
@@ -130,15 +152,35 @@ impl Source {
         }
     }
 
-    async fn act(&self, step: Step, watch: &mut Option<Watch>) -> Result<Input, ClientError> {
+    async fn act(
+        &self,
+        step: Step,
+        watch: &mut Option<Watch>,
+        page_limit: &mut PageLimit,
+    ) -> Result<Input, ClientError> {
         let Self { client, prefix, range, silence, .. } = self;
-        match (step, watch) {
-            (Step::List(position), _) => Ok(Input::Page(client.page(prefix, range, position).await?)),
-            (Step::Watch { .. }, Some(watch)) => watch.next(client.requests()).await,
-            (Step::Watch { from }, watch) => {
-                let opened = Watch::open(client.requests(), prefix, range, from, *silence).await?;
-                watch.insert(opened).next(client.requests()).await
+        let from = match step {
+            Step::List(position) => {
+                return Ok(Input::Page(client.page(prefix, range, position, page_limit).await?));
             }
+            Step::Watch { from } => from,
+        };
+        let running = match watch {
+            Some(running) => running,
+            None => watch.insert(Watch::open(client.requests(), prefix, range, from, *silence).await?),
+        };
+        match running.next(client.requests()).await {
+            // The store would send the same batch again. A list has the same result.
+            Err(ClientError::TooLarge { .. }) => {
+                *watch = None;
+                // A watch repeats the last known revision. If that is the batch, nothing is new yet.
+                while client.probe().await?.revision == from - 1 {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                info!(prefix, "a batch of changes is too large, listing again");
+                Ok(Input::Compacted)
+            }
+            input => input,
         }
     }
 }

@@ -6,7 +6,33 @@ use crate::key_range::KeyRange;
 use crate::key_value::{Header, KeyValue};
 
 /// Keys in a page. For each page, the store counts all keys after it, and the client holds all its values.
-pub(crate) const PAGE_KEYS: i64 = 500;
+const PAGE_KEYS: i64 = 500;
+
+/// The number of keys that the next page requests. It follows the size of the values, like the window of TCP.
+#[derive(Debug)]
+pub(crate) struct PageLimit(i64);
+
+impl Default for PageLimit {
+    fn default() -> Self {
+        Self(PAGE_KEYS)
+    }
+}
+
+impl PageLimit {
+    pub(crate) const fn keys(&self) -> i64 {
+        self.0
+    }
+
+    /// After a page that was too large.
+    pub(crate) fn decrease(&mut self) {
+        self.0 = (self.0 / 4).max(1);
+    }
+
+    /// After a page that was received.
+    pub(crate) fn increase(&mut self) {
+        self.0 = (self.0 + self.0 / 4 + 1).min(PAGE_KEYS);
+    }
+}
 
 /// The start of the next page: a key, and the revision of the list.
 #[derive(Clone, Debug, PartialEq, Eq)]

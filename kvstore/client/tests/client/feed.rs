@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use landbridge_kvstore_client::{FeedEvent, KvClient, Write};
+use landbridge_kvstore_client::{ClientOptions, FeedEvent, KvClient, Write};
+use tokio::time::timeout;
 
 use crate::proxy::Proxy;
 use crate::store::{Kind, Store, client_of, until_serving};
@@ -23,6 +24,7 @@ scenarios! {
     slow_receiver_buffers_a_bounded_amount,
     feed_starts_when_the_store_becomes_available,
     feed_with_a_limit_ends_beyond_it,
+    untrusted_store_is_read_without_large_messages,
 }
 
 async fn fill(client: &KvClient, keys: std::ops::Range<u32>) {
@@ -80,7 +82,7 @@ async fn feed_reports_progress_at_the_requested_interval(kind: Kind) {
         }
     };
     // With the default interval, each round takes 15 seconds.
-    tokio::time::timeout(Duration::from_secs(44), rounds).await.unwrap();
+    timeout(Duration::from_secs(44), rounds).await.unwrap();
 }
 
 async fn feed_resumes_after_a_restart_without_a_list(kind: Kind) {
@@ -258,4 +260,28 @@ async fn feed_with_a_limit_ends_beyond_it(kind: Kind) {
     assert!(feed.next().await.is_none());
     let event = client.feed_with_limit("k/", 20, Duration::from_secs(15)).next().await.unwrap();
     assert!(matches!(event, FeedEvent::TooManyKeys { .. }), "{event:?}");
+}
+
+async fn untrusted_store_is_read_without_large_messages(kind: Kind) {
+    let store = Store::start(kind).await;
+    let client = store.client();
+    // Together they exceed the limit of a message: as a page, and as the events of one revision.
+    for number in 0..5 {
+        client.put(&format!("k/large/{number}/{}", "k".repeat(1 << 20)), "", None).await.unwrap();
+    }
+    fill(&client, 0..600).await;
+    let endpoints = vec![store.endpoint().to_owned()];
+    let options = ClientOptions { endpoints, tls: None, request_timeout: Duration::from_secs(30) };
+    let untrusted = KvClient::untrusted(options).unwrap();
+    assert_eq!(untrusted.list("k/").await.unwrap().key_values.len(), 605);
+    let mut view = View::of(untrusted.feed("k/"));
+    view.until("the list", |view| view.synced == 1).await;
+    client.delete_prefix("k/large/").await.unwrap();
+    view.until("another list", |view| view.synced == 2).await;
+    // The next watch starts with the same large revision.
+    let third_list = timeout(Duration::from_secs(2), view.until("a list", |view| view.synced > 2)).await;
+    assert!(third_list.is_err(), "an unchanged store is listed again");
+    client.put("k/last", "", None).await.unwrap();
+    view.until("the last write", |view| view.keys.contains_key("k/last")).await;
+    assert_eq!((view.keys.len(), view.deletes.len(), view.interrupted), (601, 5, 0));
 }
