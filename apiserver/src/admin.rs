@@ -85,6 +85,8 @@ pub struct AdminContext {
     pub pki: Arc<Pki>,
     /// Client of the local store.
     pub store: KvClient,
+    /// Likewise, for what only the publisher writes. The store refuses it after the lock was lost.
+    pub publishers_store: KvClient,
     /// The stores of all replicas.
     pub members: StoreMembers,
     pub records: LocalRecords,
@@ -155,7 +157,7 @@ pub async fn publish_store_endpoints(context: Arc<AdminContext>) {
         let record = StoreEndpoints { urls, ca_certificates, flow_relay: context.flow_relay() }.encode();
         let published = async {
             if context.store.get(&key).await?.is_none_or(|known| *known.value != *record) {
-                context.store.put(&key, record, None).await?;
+                context.publishers_store.put(&key, record, None).await?;
             }
             Ok::<_, ClientError>(())
         };

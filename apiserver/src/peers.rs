@@ -358,7 +358,7 @@ impl PeerWatchers {
                     local_store: self.context.local_store.clone(),
                     shared: shared.clone(),
                     readers: self.context.records.readers.clone(),
-                    keys: self.context.keys.clone(),
+                    keys: self.context.keys.through(&self.context.local_store),
                     is_publisher: self.context.is_publisher.clone(),
                     pace: pace.clone(),
                     may_have_request: true,
@@ -398,7 +398,7 @@ impl PeerWatchers {
                     shared,
                     tls,
                     pace,
-                    keys: self.context.keys.clone(),
+                    keys: self.context.keys.through(&self.context.local_store),
                     is_publisher: self.context.is_publisher.clone(),
                 };
                 tokio::spawn(async {

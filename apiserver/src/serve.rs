@@ -116,7 +116,7 @@ impl Apiserver {
         let files = KeyFiles::open(data_dir.join("peers"))?;
         let keys = SharedKeys { files, store: client.clone(), pki: Arc::clone(&pki) };
         let context = PeersContext {
-            local_store: publishers_client,
+            local_store: publishers_client.clone(),
             origin: config.origin.clone(),
             cidrs: config.cidrs.clone(),
             objects: objects.clone(),
@@ -157,6 +157,7 @@ impl Apiserver {
             config,
             pki,
             store: client,
+            publishers_store: publishers_client,
             members: store.members(),
             records,
             objects,

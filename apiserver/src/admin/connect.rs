@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use landbridge_apiserver_api::v1::{AddPeerRequest, DescribeClusterResponse};
+use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node, ObjectName, Peer,
     used_ca_key,
@@ -186,7 +187,7 @@ impl AdminContext {
         let name = self.parse_peer(peer)?;
         let removed = {
             let _lock = self.connect_lock.lock().await;
-            self.delete_records(&name).await?
+            self.delete_records(&self.store, &name).await?
         };
         let deadline = Instant::now() + PURGE_TIMEOUT;
         while removed && *self.is_publisher.borrow() && Instant::now() < deadline {
@@ -215,12 +216,12 @@ impl AdminContext {
         let peers = self.list_records::<Peer>(&Peer::prefix()).await?;
         for (name, _) in peers.iter().filter(|(_, peer)| is_expired(peer.unconfirmed_until)) {
             info!(cluster = %name, "removed a peer that was not confirmed in time");
-            self.delete_records(name).await?;
+            self.delete_records(&self.publishers_store, name).await?;
         }
         for (name, reader) in self.list_records::<Grantee>(&Grantee::prefix()).await? {
             if is_expired(reader.unconfirmed_until) {
                 info!(cluster = %name, "removed a reader that was not confirmed in time");
-                self.delete_reader(&name).await?;
+                self.delete_reader(&self.publishers_store, &name).await?;
             }
         }
         Ok(())
@@ -236,19 +237,19 @@ impl AdminContext {
     }
 
     /// Deletes the records of a peer and a reader, then the key. The caller holds `connect_lock`.
-    async fn delete_records(&self, name: &ClusterName) -> Result<bool, AdminError> {
-        let was_reader = self.delete_reader(name).await?;
-        let was_peer = self.store.delete(&Peer::key(name).to_string()).await?;
-        self.store.delete(&used_ca_key(name).to_string()).await?;
-        self.keys.remove(name).await?;
+    async fn delete_records(&self, store: &KvClient, name: &ClusterName) -> Result<bool, AdminError> {
+        let was_reader = self.delete_reader(store, name).await?;
+        let was_peer = store.delete(&Peer::key(name).to_string()).await?;
+        store.delete(&used_ca_key(name).to_string()).await?;
+        self.keys.through(store).remove(name).await?;
         Ok(was_peer || was_reader)
     }
 
     /// Revokes the keys of a reader, and deletes it. Returns whether it existed.
-    async fn delete_reader(&self, name: &ClusterName) -> Result<bool, AdminError> {
+    async fn delete_reader(&self, store: &KvClient, name: &ClusterName) -> Result<bool, AdminError> {
         let user = User::Remote(name.clone()).common_name(self.config.cluster());
-        revocation::revoke_issued(&self.store, &user).await?;
-        Ok(self.store.delete(&Grantee::key(name).to_string()).await?)
+        revocation::revoke_issued(store, &user).await?;
+        Ok(store.delete(&Grantee::key(name).to_string()).await?)
     }
 
     /// Changes a record. Returns whether it exists.

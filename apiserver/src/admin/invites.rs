@@ -158,7 +158,7 @@ impl AdminContext {
         for record in self.store.list(prefix.as_str()).await?.key_values {
             let invite = Invite::decode(&record.key, &record.value);
             if invite.is_ok_and(|invite| invite.expires <= deadline(now, 0)) {
-                self.store.delete(&record.key).await?;
+                self.publishers_store.delete(&record.key).await?;
             }
         }
         Ok(())

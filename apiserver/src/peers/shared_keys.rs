@@ -33,6 +33,12 @@ pub struct SharedKeys {
 }
 
 impl SharedKeys {
+    /// Returns the same keys with another client of the store, such as a fenced one.
+    #[must_use]
+    pub fn through(&self, store: &KvClient) -> Self {
+        Self { store: store.clone(), ..self.clone() }
+    }
+
     /// Creates a key for `peer` and returns the request for its certificate (PEM). Any replica can
     /// [`install`](Self::install) the certificate.
     ///
