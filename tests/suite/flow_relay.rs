@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use std::time::Duration;
 
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, hubble, met};
@@ -9,7 +10,7 @@ use landbridge_lab::{Deployment, Host, LabName, Process, wait_until};
 use serde_json::Value;
 
 use crate::flow_clients::{a_full_relay_is_an_error, clients_that_never_read_need_little_memory};
-use crate::hubble::{certificate, has_gaps};
+use crate::hubble::{certificate, has_gaps, revoke};
 
 /// The output of a program, and whether it succeeded.
 fn text(Output { status, stdout, stderr }: Output) -> (bool, String) {
@@ -108,6 +109,7 @@ fn hubble_reads_the_flows_of_all_nodes_from_the_apiserver() {
         the_flags_select_flows(&mesh, relay);
     }
     users_need_a_certificate(&mesh, &node, &other);
+    a_revoked_user_loses_the_flows(&mesh, &node, &other);
     clients_that_never_read_need_little_memory(&mesh);
     a_full_relay_is_an_error(&mesh);
     wait_until("the place of a client that went away", || remote.run(&["observe", "--last", "1"]).0);
@@ -158,6 +160,19 @@ fn users_need_a_certificate(mesh: &Mesh, node: &Host, other: &Host) {
     assert!(!plain.run(&["observe"]).0, "without TLS");
 }
 
+fn a_revoked_user_loses_the_flows(mesh: &Mesh, node: &Host, other: &Host) {
+    let user = certificate(mesh, node, "admin-b");
+    let admin = Hubble::remote(other, node, files(&user, ["ca.crt", "client.crt", "client.key"]));
+    let mut following = admin.follow(&[]);
+    wait_until("flows", || {
+        ping(mesh);
+        following.log().contains("shop/")
+    });
+    revoke(mesh, node, &user);
+    wait_until("the user to lose the connection", || following.wait(Duration::from_millis(100)).is_ok());
+    assert!(!admin.run(&["observe"]).0);
+}
+
 #[test]
 fn connected_clusters_read_flows_only_if_they_may() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Hubble]) {
@@ -194,7 +209,7 @@ fn connected_clusters_read_flows_only_if_they_may() {
     let (is_success, revoked) = clusterctl(&mesh, &["connect", "a", "b", "--share-flows=false"]);
     assert!(is_success, "{revoked}");
     let mut directly = directly;
-    directly.wait(std::time::Duration::from_secs(10)).expect("the stream ends at once");
+    directly.wait(Duration::from_secs(10)).expect("the stream ends at once");
     assert!(!at_b.run(&["observe"]).0);
     wait_until("cluster a to leave out cluster b", || nodes().lines().all(|node| !node.starts_with('b')));
 }

@@ -2,8 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::process::Output;
+use std::process::{Command, Output};
 use std::time::Duration;
 
 use landbridge_agent_api::load::RunRequest;
@@ -50,6 +49,15 @@ pub(crate) fn certificate(mesh: &Mesh, node: &Host, user: &str) -> PathBuf {
     let issued = issue.output().unwrap();
     assert!(issued.status.success(), "{}", String::from_utf8_lossy(&issued.stderr));
     out
+}
+
+/// Revokes the certificate in a folder of [`certificate`].
+pub(crate) fn revoke(mesh: &Mesh, node: &Host, folder: &Path) {
+    let mut revoke = node.command(Programs::beside_this().unwrap().apiserver()).unwrap();
+    revoke.args(["revoke", "--store", &format!("https://{}:2379", node.address().unwrap())]);
+    revoke.arg("--data-dir").arg(mesh.b.data()).arg("--certificate").arg(folder.join("client.crt"));
+    let revoked = revoke.output().unwrap();
+    assert!(revoked.status.success(), "{revoked:?}");
 }
 
 /// Starts a relay that gets the list of nodes from `peers`.
@@ -160,11 +168,7 @@ fn a_revoked_client_loses_its_flows(mesh: &Mesh, node: &Host) {
         client.host().reaches(server.address()).unwrap();
         following.log().contains("shop/")
     });
-    let mut revoke = node.command(Programs::beside_this().unwrap().apiserver()).unwrap();
-    revoke.args(["revoke", "--store", &format!("https://{}:2379", node.address().unwrap())]);
-    revoke.arg("--data-dir").arg(mesh.b.data()).arg("--certificate").arg(certificate.join("client.crt"));
-    let revoked = revoke.output().unwrap();
-    assert!(revoked.status.success(), "{revoked:?}");
+    revoke(mesh, node, &certificate);
     wait_until("the client to lose its connection", || following.wait(Duration::from_millis(100)).is_ok());
     assert!(!observe_at_port(node, &certificate).output().unwrap().status.success());
 }

@@ -3,15 +3,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant, SystemTime};
 
+use landbridge_apiserver::pki::Pki;
 use landbridge_apiserver_api::faults::faults_client::FaultsClient;
 use landbridge_apiserver_api::faults::{Fault, InjectRequest, RemoveRequest, StoreLeader, fault::Target};
 use landbridge_apiserver_api::v1::admin_client::AdminClient;
 use landbridge_apiserver_api::v1::{
-    AddPeerRequest, ConfirmPeerRequest, FinishCaReplacementRequest, GetStatusRequest, GetStatusResponse,
-    RequestCertificateRequest, SignCertificateRequest, StartCaReplacementRequest,
+    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, FinishCaReplacementRequest, GetStatusRequest,
+    GetStatusResponse, RequestCertificateRequest, SignCertificateRequest, StartCaReplacementRequest,
 };
+use landbridge_kvstore_schema::ClusterName;
 use landbridge_lab::{unused_port, wait_until_async};
 use tempfile::TempDir;
 use tonic::transport::Channel;
@@ -243,6 +245,54 @@ async fn another_replica_takes_over_and_a_lost_disk_is_replaced() {
     let error = paris.error_of(0);
     assert!(error.contains("replica a1 needs the CA of the cluster"), "{error}");
     assert!(!paris.data(0).exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
+    let mut lyon = Cluster::start("lyon", 2).await;
+    let mut paris = Replicas::start().await;
+    let mut admin = paris.admin(0).await;
+    let request = RequestCertificateRequest { peer: "lyon".to_owned() };
+    let certificate_request =
+        admin.request_certificate(request).await.unwrap().into_inner().certificate_request;
+    // Lyon signed it 80 days ago. It expires in 10 days.
+    let [paris_name, lyon_name] = ["paris", "lyon"].map(|name| ClusterName::new(name).unwrap());
+    let pki = Pki::load(&lyon.args.data_dir.join("pki"), &lyon_name, SystemTime::now()).unwrap();
+    let signed = SystemTime::now() - Duration::from_hours(80 * 24);
+    let old = pki.sign_request(&paris_name, &certificate_request, signed).unwrap();
+    let request = SignCertificateRequest { peer: "paris".to_owned(), certificate_request };
+    lyon.admin.sign_certificate(request).await.unwrap();
+    let add =
+        |certificate, peer| AddPeerRequest { certificate, peer, confirm_within_seconds: 600, dry_run: false };
+    admin.add_peer(add(old.clone(), Some(lyon.describe().await))).await.unwrap();
+
+    // Lyon does not read the store of Paris yet, so the request stays open.
+    let killed = wait_until_async("the publisher has requested a certificate", async || {
+        let log = |number| fs::read_to_string(paris.log(number)).unwrap();
+        (0..3).find(|number| log(*number).contains("requested a new client certificate"))
+    })
+    .await;
+    let request = RequestCertificateRequest { peer: "paris".to_owned() };
+    let requested = lyon.admin.request_certificate(request).await.unwrap().into_inner();
+    let request = SignCertificateRequest {
+        peer: "lyon".to_owned(),
+        certificate_request: requested.certificate_request,
+    };
+    let certificate = admin.sign_certificate(request).await.unwrap().into_inner().certificate;
+    let description = admin.describe_cluster(DescribeClusterRequest {}).await.unwrap().into_inner();
+    admin.confirm_peer(ConfirmPeerRequest { peer: "lyon".to_owned(), allow_flows: None }).await.unwrap();
+    paris.kill(killed);
+    lyon.admin.add_peer(add(certificate, Some(description))).await.unwrap();
+    lyon.confirm("paris").await.unwrap();
+
+    let files = [0, 1, 2].map(|number| paris.data(number).join("peers/lyon/certificate.pem"));
+    let renewed = |number: usize| fs::read_to_string(&files[number]).ok().filter(|current| *current != old);
+    let new = wait_until_async("the certificate is renewed", async || renewed((killed + 1) % 3)).await;
+    paris.run(killed);
+    wait_until_async("all replicas have it", async || {
+        (0..3).all(|number| renewed(number).as_ref() == Some(&new))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

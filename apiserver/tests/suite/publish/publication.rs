@@ -275,6 +275,29 @@ fn a_record_that_is_too_large_affects_no_other() {
     );
 }
 
+#[test]
+fn a_node_that_becomes_too_large_keeps_its_record_and_delays_no_deletion() {
+    let node = |name| format!("---\napiVersion: v1\nkind: Node\nmetadata: {{name: {name}}}\n");
+    let (mut content, mut declared) = (Content::new(), objects(&["a1", "a2"].map(node).concat()));
+    let mut publication = restarted(&content);
+    let mut publish = |declared: &Objects, content: &mut Content| {
+        publication.set_objects(declared.clone(), Allocations::default());
+        apply(content, publication.writes(NOW).flatten().collect());
+        publication.problems().cloned().collect::<Vec<_>>()
+    };
+    publish(&declared, &mut content);
+    let mut expected = content.clone();
+    expected.remove("cilium/state/nodes/v1/a/a2").unwrap();
+
+    let mut large = Node::clone(declared.nodes.values().next().unwrap());
+    large.labels = (0..20_000).map(|number| (format!("label-{number}"), "v".repeat(63))).collect();
+    declared.nodes.clear();
+    declared.insert(Object::Node(Arc::new(large)));
+    let problems = publish(&declared, &mut content);
+    assert!(content == expected, "{:?}", content.keys());
+    assert!(problems.concat().contains("cilium/state/nodes/v1/a/a1 is not updated"), "{problems:?}");
+}
+
 /// Agents know the other labels of pods only if a policy needs them.
 #[test]
 fn pods_have_the_labels_that_policies_use_besides_identities() {
