@@ -152,7 +152,8 @@ impl Labels {
 impl<'a> FromIterator<Label<'a>> for Labels {
     fn from_iter<I: IntoIterator<Item = Label<'a>>>(labels: I) -> Self {
         let sorted: BTreeMap<_, _> = labels.into_iter().map(|label| (label.key, label)).collect();
-        Self(sorted.values().fold(String::new(), |text, label| text + &format!("{label};")).into())
+        let parts = sorted.values().flat_map(|label| [label.source, ":", label.key, "=", label.value, ";"]);
+        Self(parts.collect::<Vec<_>>().concat().into())
     }
 }
 
