@@ -13,6 +13,7 @@
 //! `networkpolicies.networking.k8s.io`. Objects have names such as `shop/web-1`, and `node-1` if their kind has
 //! no namespaces.
 
+mod encoded_object;
 mod handler;
 mod request;
 mod server;
@@ -29,6 +30,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tokio::sync::watch as signal;
 
+pub use self::encoded_object::EncodedObject;
 use self::server::Server;
 use self::store::{Resource, Store};
 use crate::error::write_error;
@@ -145,6 +147,16 @@ impl SimulatedKubernetesApi {
         if let Err(reason) = self.shared.change(|store| store.apply(object)) {
             panic!("{reason}");
         }
+    }
+
+    /// Replaces an object. It is much faster than [`Self::apply`], for benchmarks that share the processors with what they measure.
+    ///
+    /// # Panics
+    /// If the object does not exist.
+    #[track_caller]
+    pub fn replace(&self, resource: &str, object: &EncodedObject) {
+        let replaced = self.shared.change(|store| store.replace(resource, object));
+        assert!(replaced.is_some(), "{resource} has no object {}", object.name);
     }
 
     /// Deletes an object.

@@ -77,7 +77,7 @@ pub use host::Host;
 pub use kubernetes::{
     BUSYBOX_IMAGE, ContainerImage, Kubernetes, KubernetesPrograms, PodNetwork, install_busybox, write_images,
 };
-pub use kubernetes_api::{ApiFault, ApiRequest, SimulatedKubernetesApi};
+pub use kubernetes_api::{ApiFault, ApiRequest, EncodedObject, SimulatedKubernetesApi};
 pub use lab::{Lab, LabState, LabSummary, data_of_kept, list};
 pub use link::Link;
 pub use name::{InvalidLabName, LabName};

@@ -18,8 +18,10 @@ use anyhow::{Context, Result, bail, ensure};
 use landbridge_bpf_loader::PinnedIpcache;
 use landbridge_bpf_loader::maps::Address;
 use landbridge_kvstore_schema::ClusterName;
-use landbridge_lab::{Deployment, Host, Lab, LabName, LabSpec, PodWiring, Programs, SimulatedKubernetesApi};
-use serde_json::{Value, json};
+use landbridge_lab::{
+    Deployment, EncodedObject, Host, Lab, LabName, LabSpec, PodWiring, Programs, SimulatedKubernetesApi,
+};
+use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::peers::{self, Access, Credentials, Peers};
@@ -46,7 +48,7 @@ struct Load<'a> {
     api: &'a SimulatedKubernetesApi,
     ipcache: PinnedIpcache,
     /// The address of each pod, and its two versions, first the current one.
-    pods: Vec<(Address, [Value; 2])>,
+    pods: Vec<(Address, [EncodedObject; 2])>,
 }
 
 pub(super) fn measure(programs: &Programs, (size, own): (Size, OwnSize)) -> Result<Latencies> {
@@ -72,7 +74,9 @@ pub(super) fn measure(programs: &Programs, (size, own): (Size, OwnSize)) -> Resu
         runtime.block_on(peers::connect(&mut store, data_dir, &all))?;
 
         let Source::Kubernetes(api) = &publisher.source else { bail!("the source is not Kubernetes") };
-        let pods = own.pods().map(|pod| (pod.address().into(), [pod.object(), pod.changed_object()]));
+        let pods = own
+            .pods()
+            .map(|pod| (pod.address().into(), [pod.object(), pod.changed_object()].map(EncodedObject::new)));
         // A larger map replaces the ipcache while it fills.
         usage::wait_until_calm(agent)?;
         let mut load = Load { api, ipcache: PinnedIpcache::open(&pins)?, pods: pods.collect() };
@@ -103,7 +107,7 @@ impl Load<'_> {
                     let before = self.identity(pod)?;
                     let (_, versions) = &mut self.pods[pod];
                     versions.swap(0, 1);
-                    self.api.apply(versions[0].clone());
+                    self.api.replace("pods", &versions[0]);
                     entry.insert((due, before));
                 }
             }

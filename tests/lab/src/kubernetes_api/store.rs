@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::{ApiFault, ApiRequest};
+use super::{ApiFault, ApiRequest, EncodedObject};
 
 /// Number of changes that a resource remembers for watches.
 const HISTORY_LEN: usize = 10_000;
@@ -156,6 +156,17 @@ impl Store {
             self.define(&object["spec"]);
         }
         Ok(stored)
+    }
+
+    /// Replaces an object. `None` if it does not exist.
+    pub(super) fn replace(&mut self, resource: &str, object: &EncodedObject) -> Option<()> {
+        let found = self.resources.get_mut(resource)?;
+        let stored = found.objects.get_mut(&object.name)?;
+        self.version += 1;
+        *stored = object.with_version(self.version);
+        let (name, object) = (object.name.clone(), stored.clone());
+        found.remember(Change { version: self.version, event: "MODIFIED", name, object });
+        Some(())
     }
 
     /// Creates the resource of a `CustomResourceDefinition`.
