@@ -25,9 +25,14 @@ impl KeyValue {
     /// Returns the key as an error if it is not UTF-8.
     pub(crate) fn from_wire(wire: PbKeyValue) -> Result<Self, Vec<u8>> {
         let PbKeyValue { key, value, create_revision, mod_revision, version, lease } = wire;
-        let key = String::from_utf8(key).map_err(std::string::FromUtf8Error::into_bytes)?;
-        Ok(Self { key, value: value.into(), create_revision, mod_revision, version, lease })
+        let key = String::from_utf8(compact(key)).map_err(std::string::FromUtf8Error::into_bytes)?;
+        Ok(Self { key, value: compact(value).into(), create_revision, mod_revision, version, lease })
     }
+}
+
+/// Frees unused capacity, which limits do not count. A field that a message repeats keeps the capacity of its longest version.
+fn compact(bytes: Vec<u8>) -> Vec<u8> {
+    if bytes.capacity() > 2 * bytes.len() { bytes.as_slice().to_vec() } else { bytes }
 }
 
 /// Keys with a prefix, at one revision.
@@ -79,5 +84,23 @@ impl Header {
     pub(crate) fn from_wire(wire: Option<&PbResponseHeader>) -> Option<Self> {
         let header = wire?;
         (header.cluster_id != 0).then_some(Self { cluster_id: header.cluster_id, revision: header.revision })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn a_repeated_field_needs_only_the_memory_of_its_last_version() {
+        let encoded = |len| {
+            PbKeyValue { key: vec![b'k'; len], value: vec![b'v'; len], ..PbKeyValue::default() }
+                .encode_to_vec()
+        };
+        let wire = PbKeyValue::decode(&[encoded(1_000), encoded(10)].concat()[..]).unwrap();
+        let KeyValue { key, value, .. } = KeyValue::from_wire(wire).unwrap();
+        assert_eq!((key.capacity(), Vec::from(value).capacity()), (10, 10));
     }
 }
