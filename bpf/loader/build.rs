@@ -101,6 +101,9 @@ impl Toolchain {
         let architecture = required("CARGO_CFG_TARGET_ARCH")?;
         let flags = [
             format!("--cfg=bpf_target_arch=\"{}\"", architecture.display()),
+            // With "less than" (Linux 4.14). Without it, constants are on the left side of comparisons, and the verifier of
+            // Linux 6.1 then follows branches that cannot be taken.
+            "-Ctarget-cpu=v2".to_owned(),
             "-Cdebuginfo=2".to_owned(),
             "-Clink-arg=--btf".to_owned(),
             format!("-Clinker={}", self.linker.display()),

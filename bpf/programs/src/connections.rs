@@ -62,7 +62,7 @@ fn of_group(mut slot: usize) -> usize {
     const LAST: usize = CONNECTIONS_PER_GROUP - 1;
     // SAFETY: plain arithmetic.
     unsafe {
-        asm!("{slot} &= {LAST}", slot = inout(reg) slot, LAST = const LAST, options(pure, nomem, nostack));
+        asm!("{slot} &= {LAST}", slot = inout(reg) slot, LAST = const LAST, options(nomem, nostack));
     }
     slot
 }
@@ -91,14 +91,16 @@ impl Found {
         self.fingerprint as u64 | (slot as u64) << 28 | (self.is_it as u64) << 33 | (self.group as u64) << 34
     }
 
+    /// The reverse of [`Found::number`].
     #[inline(always)]
-    fn of(key: &ConnectionKey) -> Option<Self> {
-        let number = locate_connection(key);
+    fn of(number: u64) -> Option<Self> {
         let slot = (number >> 28) as usize % (2 * CONNECTIONS_PER_GROUP);
+        // Also bounded where there is no slot: a verifier that merges both branches must not find an unknown number.
+        let bounded = of_group(slot);
         let found = Self {
             group: (number >> 34) as u32,
             fingerprint: number as u32 & FINGERPRINT,
-            slot: if slot < CONNECTIONS_PER_GROUP { Some(of_group(slot)) } else { None },
+            slot: if slot < CONNECTIONS_PER_GROUP { Some(bounded) } else { None },
             is_it: number >> 33 & 1 != 0,
         };
         if number == Self::NOWHERE { None } else { Some(found) }
@@ -123,7 +125,9 @@ pub extern "C" fn hash_side(address: *const Address, port: u32) -> u64 {
     side_hash(address, port, |word| unsafe { *secret.add(word) })
 }
 
-/// Returns where a connection is, or would be stored.
+/// Returns where a connection is, or would be stored, as a [`Found::number`].
+///
+/// The functions that need the result get it from their caller, so that their stack frames do not add up.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn locate_connection(key: *const ConnectionKey) -> u64 {
@@ -256,19 +260,18 @@ pub extern "C" fn slot_to_reuse_global(group: u32, now: u64) -> u64 {
     Slots::of(group).map_or(0, |slots| connection_table::slot_to_reuse(&slots, now) as u64)
 }
 
-/// Attempts to write a slot that other CPUs write at the same time. More than one is rarely needed.
-const TRIES: usize = 2;
-
 impl Connections for Maps {
     #[inline(always)]
     fn create_connection(&self, key: &ConnectionKey, peer: u32, flags: u32, now: u64) -> bool {
-        let is_kept = create_connection_global(key, peer, flags, now) != 0;
+        let create = || create_connection_global(key, locate_connection(key), peer, flags, now) != 0;
+        // The first attempt fails if another CPU writes the slot at the same time.
+        let is_kept = create() || create();
         is_written(LruMap::Connections, if is_kept { Ok(()) } else { Err(0) })
     }
 
     #[inline(always)]
     fn connection_flags(&self, key: &ConnectionKey, now: u64) -> Option<u32> {
-        match connection_flags_global(key, now) {
+        match connection_flags_global(locate_connection(key), now) {
             UNKNOWN => None,
             flags => Some(flags as u32),
         }
@@ -276,7 +279,7 @@ impl Connections for Maps {
 
     #[inline(always)]
     fn update_connection(&self, key: &ConnectionKey, flags: u32, now: u64) -> Option<ConntrackStatus> {
-        match update_connection_global(key, flags, now) {
+        match update_connection_global(locate_connection(key), u32::from(key.protocol), flags, now) {
             UNKNOWN => None,
             seen => Some(ConntrackStatus(seen as u8)),
         }
@@ -334,13 +337,11 @@ pub extern "C" fn remember_ports_global(flow: *const Flow) -> u64 {
     0
 }
 
-/// See [`Connections::known`].
+/// See [`Connections::connection_flags`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn connection_flags_global(key: *const ConnectionKey, now: u64) -> u64 {
-    // SAFETY: null or valid, see `tables`.
-    let Some(key) = (unsafe { key.as_ref() }) else { return UNKNOWN };
-    let Some(found) = Found::of(key) else { return UNKNOWN };
+pub extern "C" fn connection_flags_global(found: u64, now: u64) -> u64 {
+    let Some(found) = Found::of(found) else { return UNKNOWN };
     let Some((slots, slot)) = found.slot() else { return UNKNOWN };
     match connection_table::read_slot(&slots, slot, found.fingerprint) {
         Some(entry) if is_alive(&entry, now) => u64::from(visible_flags(&entry, now)),
@@ -353,33 +354,25 @@ pub extern "C" fn connection_flags_global(key: *const ConnectionKey, now: u64) -
 #[inline(never)]
 pub extern "C" fn create_connection_global(
     key: *const ConnectionKey,
+    found: u64,
     peer: u32,
     flags: u32,
     now: u64,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(key) = (unsafe { key.as_ref() }) else { return 0 };
-    let Some(Found { group, fingerprint, slot, .. }) = Found::of(key) else { return 0 };
+    let Some(Found { group, fingerprint, slot, .. }) = Found::of(found) else { return 0 };
     let Some(slots) = Slots::of(group) else { return 0 };
     let entry = new_entry(key.protocol, peer, flags, now);
-    let mut tries = 0;
-    while tries < TRIES {
-        if connection_table::insert(&slots, slot, key, fingerprint, &entry, now) {
-            return 1;
-        }
-        tries = one_more(tries);
-    }
-    0
+    u64::from(connection_table::insert(&slots, slot, key, fingerprint, &entry, now))
 }
 
-/// See [`Connections::see`].
+/// See [`Connections::update_connection`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn update_connection_global(key: *const ConnectionKey, flags: u32, now: u64) -> u64 {
-    // SAFETY: null or valid, see `tables`.
-    let Some(key) = (unsafe { key.as_ref() }) else { return UNKNOWN };
-    let lifetimes = Lifetimes::of(key.protocol);
-    let Some(found) = Found::of(key) else { return UNKNOWN };
+pub extern "C" fn update_connection_global(found: u64, protocol: u32, flags: u32, now: u64) -> u64 {
+    let lifetimes = Lifetimes::of(protocol as u8);
+    let Some(found) = Found::of(found) else { return UNKNOWN };
     let Some((slots, slot)) = found.slot() else { return UNKNOWN };
     match connection_table::update(&slots, slot, found.fingerprint, lifetimes, flags, now) {
         Some(updated) => u64::from(updated.status().0),

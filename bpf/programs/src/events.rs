@@ -22,7 +22,7 @@ use landbridge_bpf_verdict::{ConntrackStatus, Flow, budget, packet::tcp};
 
 use crate::frame::read_packet_global;
 use crate::tables::identity_of;
-use crate::tunnel::read_tunnel_key;
+use crate::tunnel::tunnel_identity;
 
 #[map]
 static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);
@@ -299,8 +299,8 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, about: u64) -> u64 {
     let flow = unsafe { &mut *slot };
     *flow = Flow::default();
     read_packet_global(skb, flow);
-    let source = match read_tunnel_key(&TcContext::new(skb)) {
-        Ok(tunnel) => tunnel.identity,
+    let source = match tunnel_identity(&TcContext::new(skb)) {
+        Ok(identity) => identity,
         Err(_) => identity_of(&flow.source),
     };
     emit_packet_event(skb, flow, pack_identities(source, identity_of(&flow.destination)), about)

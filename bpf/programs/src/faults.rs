@@ -34,7 +34,7 @@ use crate::frame::{
 use crate::icmp_error::{ErrorSource, reply_with_error_from};
 use crate::overlay::TUNNEL_KEY_SET;
 use crate::tables::{Maps, endpoint, ipcache_entry};
-use crate::tunnel::{node_underlay, read_tunnel_key, set_tunnel_key};
+use crate::tunnel::{node_underlay, set_tunnel_key, tunnel_identity};
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
@@ -195,7 +195,7 @@ fn hold(ctx: &TcContext, flow: &Flow, millis: u32, through: u32) -> Outcome {
     } else {
         // As in `to_overlay`, which has not seen the packet yet.
         let identity = if mark(ctx) == TUNNEL_KEY_SET {
-            read_tunnel_key(ctx).or_drop(OUT)?.identity
+            tunnel_identity(ctx).or_drop(OUT)?
         } else if arrival_interface(ctx) != 0 {
             identity::WORLD
         } else {

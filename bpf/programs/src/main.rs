@@ -18,6 +18,10 @@
 //! - No panics: use `get`, not an index.
 //! - A bounds check that the compiler can prove is removed, although the verifier needs it. Put
 //!   `core::hint::black_box` around the value before the check.
+//! - The frames of a call chain share 512 bytes of stack. Call functions one after the other instead of one
+//!   inside the other, and let them write large results to a reference. The test in `loader/src/stack.rs` names
+//!   the chain that is too large.
+//! - Older kernels have more rules, see `tables`. `cargo xtask test programs_load` asks their verifiers.
 #![no_std]
 #![no_main]
 // The compiler has no function for compare-and-swap on this target.

@@ -47,20 +47,13 @@ impl MasqueradeMappings for Maps {
     }
 
     #[inline(always)]
-    fn find_port(
-        &self,
-        back: &mut MasqueradeKey,
-        owner: &MasqueradeEntry,
-        search: PortSearch,
-        now: u64,
-        is_new: bool,
-    ) -> bool {
-        find_port_global(back, owner, search.to_bits(), now, u32::from(is_new)) != 0
+    fn take_port(&self, flow: &Flow, source: &MasqueradeEntry, now: u64, replaces: bool) -> bool {
+        take_port_global(flow, source, now, u32::from(replaces)) != 0
     }
 
     #[inline(always)]
-    fn take_port(&self, back: &MasqueradeKey, owner: &MasqueradeEntry, now: u64, replaces: bool) -> bool {
-        take_port_global(back, owner, now, u32::from(replaces)) != 0
+    fn store_mapping(&self, flow: &Flow, source: &MasqueradeEntry) -> bool {
+        store_mapping_global(flow, source) != 0
     }
 }
 
@@ -196,46 +189,39 @@ pub extern "C" fn create_mapping_global(flow: *const Flow, client: u32, result: 
     let client = MasqueradeClient(client);
     // SAFETY: null or valid (see `tables`), and the caller lends the result.
     let (Some(flow), Some(result)) = (unsafe { flow.as_ref() }, unsafe { result.as_mut() }) else { return 0 };
-    let node = client.address(flow.version);
+    (result.address, result.endpoint_tag) = (client.address(flow.version), client.tag());
     // SAFETY: the helpers take no arguments.
     let (choice, now) = unsafe { (bpf_get_prandom_u32(), bpf_ktime_get_ns()) };
     let search = PortSearch { ports: masquerade_ports(), choice };
-    match masquerade::create_mapping(&Maps, flow, client.tag(), &node, search, now) {
-        Ok(source) => {
-            *result = source;
-            TRANSLATED
-        }
+    match masquerade::create_mapping(&Maps, flow, result, search, now) {
+        Ok(()) => TRANSLATED,
         Err(reason) => u64::from(reason.0),
     }
-}
-
-/// See [`MasqueradeMappings::find_port`]. Returns 0 if no port is free.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn find_port_global(
-    back: *mut MasqueradeKey,
-    owner: *const MasqueradeEntry,
-    search: u64,
-    now: u64,
-    is_new: u32,
-) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the key.
-    let (Some(back), Some(owner)) = (unsafe { back.as_mut() }, unsafe { owner.as_ref() }) else { return 0 };
-    u64::from(masquerade::find_port(&Maps, back, owner, PortSearch::from_bits(search), now, is_new != 0))
 }
 
 /// See [`MasqueradeMappings::take_port`]. Returns 0 if the port is in use.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn take_port_global(
-    back: *const MasqueradeKey,
-    owner: *const MasqueradeEntry,
+    flow: *const Flow,
+    source: *const MasqueradeEntry,
     now: u64,
     replaces: u32,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(back), Some(owner)) = (unsafe { back.as_ref() }, unsafe { owner.as_ref() }) else { return 0 };
-    u64::from(masquerade::take_port(&Maps, back, owner, now, replaces != 0))
+    let (Some(flow), Some(source)) = (unsafe { flow.as_ref() }, unsafe { source.as_ref() }) else { return 0 };
+    u64::from(masquerade::take_port(&Maps, flow, source, now, replaces != 0))
+}
+
+/// See [`MasqueradeMappings::store_mapping`]. Returns 0 if the map is full.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn store_mapping_global(flow: *const Flow, source: *const MasqueradeEntry) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow), Some(&source)) = (unsafe { flow.as_ref() }, unsafe { source.as_ref() }) else {
+        return 0;
+    };
+    u64::from(masquerade::store_mapping(&Maps, flow, &source))
 }
 
 /// See [`reverse_masquerade`].

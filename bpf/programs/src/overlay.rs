@@ -47,14 +47,16 @@ pub fn to_overlay(ctx: TcContext) -> i32 {
 fn ingress(ctx: &TcContext) -> Outcome {
     const IN: Direction = Direction::Ingress;
     let dropped = |reason| Err(Dropped { reason, direction: IN });
-    let TunnelKey { identity: claimed, source: tunnel_source } = read_tunnel_key(ctx).or_drop(IN)?;
+    let mut tunnel = TunnelKey::default();
+    read_tunnel_key(ctx, &mut tunnel).or_drop(IN)?;
+    let (claimed, tunnel_source) = (tunnel.identity, &tunnel.source);
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {
         return dropped(Reason::UNSUPPORTED_PROTOCOL);
     }
     let len = ctx.len();
     let generation = generation();
-    check_sender(&flow.source, &tunnel_source, claimed).or_drop(IN)?;
+    check_sender(&flow.source, tunnel_source, claimed).or_drop(IN)?;
     // A node may only send ICMP errors about addresses behind itself.
     if flow.is_error() && ipcache_entry(&flow.origin).node != ipcache_entry(&flow.source).node {
         return dropped(Reason::UNKNOWN_SENDER);
@@ -72,7 +74,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
                 return Ok(DROP);
             }
             // Back through the tunnel that the packet came from.
-            set_tunnel_key(ctx, &tunnel_source, identity::REMOTE_NODE).or_drop(IN)?;
+            set_tunnel_key(ctx, tunnel_source, identity::REMOTE_NODE).or_drop(IN)?;
             ctx.set_mark(TUNNEL_KEY_SET);
             // SAFETY: the helper takes two numbers.
             return Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32);
@@ -88,7 +90,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
             &flow,
             status,
             generation,
-            (Hook::FromOverlay, ForwardTo::Pod, Some(receiver), Some(&tunnel_source), claimed),
+            (Hook::FromOverlay, ForwardTo::Pod, Some(receiver), Some(tunnel_source), claimed),
         );
         trace(ctx, &flow, TracePoint::ToEndpoint, IN, (claimed, receiver.identity), status);
         return Ok(action);

@@ -17,6 +17,7 @@ use landbridge_bpf_verdict::{
         self, Candidate, direct_reply_key, entry_of, hairpin_address, is_hairpin_reply, reply_key,
         request_key, service_key,
     },
+    stack::reloaded,
 };
 
 use crate::connections::track_reply;
@@ -213,7 +214,8 @@ pub extern "C" fn find_backend_global(flow: *mut Flow, client: u32, receiver: *m
         return EXISTING;
     }
     let flow_key = request_key(flow, client.tag());
-    let mut key = client.service_key(&flow_key);
+    let flow_key = reloaded(&flow_key);
+    let mut key = client.service_key(flow_key);
     let Some(service) = find_service(&mut key) else { return 0 };
     // SAFETY: the kernel keeps the entry while the program runs.
     let (number, is_restricted) = unsafe { ((*service).service, (*service).is_restricted) };
@@ -222,19 +224,13 @@ pub extern "C" fn find_backend_global(flow: *mut Flow, client: u32, receiver: *m
     }
     // SAFETY: the helper only reads the clock.
     let now = unsafe { bpf_ktime_get_ns() };
-    match service_nat::existing_backend(
-        &Maps,
-        &ServiceBackends { service, key: &key, flow_key: &flow_key },
-        flow,
-        &flow_key,
-        now,
-    ) {
-        Some(known) => {
-            *found = known;
-            EXISTING
-        }
-        None if flow.is_error() => 0,
-        None => NEW,
+    let backends = ServiceBackends { service, key: &key, flow_key };
+    if service_nat::existing_backend(&Maps, &backends, flow, flow_key, now, found) {
+        EXISTING
+    } else if flow.is_error() {
+        0
+    } else {
+        NEW
     }
 }
 
@@ -248,22 +244,18 @@ pub extern "C" fn assign_backend_global(flow: *const Flow, client: u32, receiver
         return 0;
     };
     let flow_key = request_key(flow, client.tag());
-    let mut key = client.service_key(&flow_key);
+    let flow_key = reloaded(&flow_key);
+    let mut key = client.service_key(flow_key);
     let Some(service) = find_service(&mut key) else { return 0 };
     // SAFETY: the helper only reads the clock.
     let now = unsafe { bpf_ktime_get_ns() };
-    match service_nat::assign_backend(
-        &Maps,
-        &ServiceBackends { service, key: &key, flow_key: &flow_key },
-        &flow_key,
-        now,
-    ) {
-        Ok(offer) => {
+    let backends = ServiceBackends { service, key: &key, flow_key };
+    match service_nat::assign_backend(&Maps, &backends, flow_key, now, found) {
+        Ok(is_new) => {
             // SAFETY: the kernel keeps the entry while the program runs.
-            if offer.is_new && unsafe { (*service).algorithm } == Algorithm::RoundRobin as u8 {
+            if is_new && unsafe { (*service).algorithm } == Algorithm::RoundRobin as u8 {
                 advance_turn(service);
             }
-            *found = offer.entry;
             EXISTING
         }
         Err(reason) => u64::from(reason.0),

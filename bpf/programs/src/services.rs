@@ -110,7 +110,7 @@ pub fn find_service(key: &mut ServiceKey) -> Option<*mut ServiceEntry> {
 pub extern "C" fn is_service(key: *mut ServiceKey) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
     let Some(key) = (unsafe { key.as_mut() }) else { return 0 };
-    if SERVICES.get_ptr(&*key).is_some() {
+    if SERVICES.get_ptr(*key).is_some() {
         return 1;
     }
     u64::from(ServiceKey::is_in_node_port_range(key.port) && resolve_node_port(key) != 0)
@@ -125,7 +125,7 @@ pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
     let node = ServiceKey::node_address(key.address);
     *key = key.as_node_port();
     // The port first: most ports belong to no service, and the lookup of the address is slower.
-    let Some(service) = SERVICES.get_ptr(&*key) else { return 0 };
+    let Some(service) = SERVICES.get_ptr(*key) else { return 0 };
     // SAFETY: the kernel keeps the entry while the program runs.
     let is_for_this_node = |entry: *const ServiceEntry| unsafe { (*entry).is_for_this_node != 0 };
     let is_marked = || {

@@ -309,15 +309,7 @@ impl SocketAddress {
         unsafe {
             let address = match family {
                 Family::V4 => Address::from_ipv4((*socket).user_ip4.to_ne_bytes()),
-                Family::V6 => {
-                    let [a, b, c, d] = (*socket).user_ip6.map(u32::to_ne_bytes);
-                    let mut bytes = [0; 16];
-                    bytes[..4].copy_from_slice(&a);
-                    bytes[4..8].copy_from_slice(&b);
-                    bytes[8..12].copy_from_slice(&c);
-                    bytes[12..].copy_from_slice(&d);
-                    Address(bytes)
-                }
+                Family::V6 => Address::from_words((*socket).user_ip6),
             };
             // The field has 32 bits; its first two bytes are the port.
             let [a, b, _, _] = (*socket).user_port.to_ne_bytes();
@@ -334,16 +326,15 @@ impl SocketAddress {
     #[inline(always)]
     fn write(&self, socket: *mut bpf_sock_addr, family: Family) {
         let [a, b] = self.port;
-        let Address([b0, b1, b2, b3, b4, b5, b6, b7, b8, b9, b10, b11, b12, b13, b14, b15]) = self.address;
-        let last = u32::from_ne_bytes([b12, b13, b14, b15]);
+        let [first, second, third, last] = self.address.words();
         // SAFETY: as in `read`.
         unsafe {
             match family {
                 Family::V4 => (*socket).user_ip4 = last,
                 Family::V6 => {
-                    (*socket).user_ip6[0] = u32::from_ne_bytes([b0, b1, b2, b3]);
-                    (*socket).user_ip6[1] = u32::from_ne_bytes([b4, b5, b6, b7]);
-                    (*socket).user_ip6[2] = u32::from_ne_bytes([b8, b9, b10, b11]);
+                    (*socket).user_ip6[0] = first;
+                    (*socket).user_ip6[1] = second;
+                    (*socket).user_ip6[2] = third;
                     (*socket).user_ip6[3] = last;
                 }
             }

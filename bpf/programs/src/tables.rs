@@ -22,7 +22,7 @@ use landbridge_bpf_verdict::{
     conntrack::to_nanoseconds,
     decide, identity as addresses,
     ipcache::{self, Lookup},
-    range_verdicts, sender, verdicts,
+    range_verdict, range_verdicts, sender, verdicts,
 };
 
 use crate::config::cluster_shift;
@@ -61,7 +61,7 @@ impl Ipcache for Maps {
             Lookup::Found(entry) => Some(entry),
             Lookup::NotFound => None,
             // SAFETY: entries are replaced as a whole, and copied at once.
-            Lookup::Overflow => unsafe { IPCACHE_REST.get(address) }.copied(),
+            Lookup::Overflow => unsafe { IPCACHE_REST.get(*address) }.copied(),
         }
     }
 
@@ -95,8 +95,18 @@ impl Rules for Maps {
     }
 
     #[inline(always)]
-    fn range_verdicts(&self, key: &PolicyKey, port_prefixes: u16) -> u8 {
-        range_verdicts_global(key, u32::from(port_prefixes)) as u8
+    fn opaque_zero(&self) -> u8 {
+        opaque_zero() as u8
+    }
+
+    #[inline(always)]
+    fn range_verdict(&self, key: &PolicyKey, bits: u8) -> u8 {
+        range_verdict_global(key, u32::from(bits)) as u8
+    }
+
+    #[inline(always)]
+    fn range_verdicts(&self, query: &PolicyQuery, kind: u8) -> u8 {
+        range_verdicts_global(query, u32::from(kind)) as u8
     }
 
     #[inline(always)]
@@ -125,9 +135,9 @@ pub fn endpoint(address: &Address) -> Option<&'static Endpoint> {
 // Global functions (`extern "C"`, named `…_global` if a typed function calls them)
 //
 // The kernel verifies a global function once per program, with any arguments, instead of once per path that
-// leads to it. Each has its own stack frame; all frames together have 512 bytes. Rules of the verifier:
+// leads to it. Each has its own stack frame; all frames of a call chain have 512 bytes. Rules of the verifier:
 // pointer arguments may be null, there are five arguments at most, and the result is one number. Most return
-// a drop reason, or 0.
+// a drop reason, or 0. On Linux 6.1, an argument cannot be the key or value of a map: pass a copy.
 
 /// See [`Rules::decide_for`].
 #[unsafe(no_mangle)]
@@ -162,46 +172,28 @@ pub extern "C" fn verdicts_global(query: *const PolicyQuery) -> u64 {
 /// See [`Rules::range_verdicts`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn range_verdicts_global(key: *const PolicyKey, port_prefixes: u32) -> u64 {
+pub extern "C" fn range_verdicts_global(query: *const PolicyQuery, kind: u32) -> u64 {
     // SAFETY: as in `verdicts_global`.
-    unsafe { key.as_ref() }.map_or(0, |key| u64::from(range_verdicts(&Ranges, key, port_prefixes as u16)))
+    unsafe { query.as_ref() }.map_or(0, |query| u64::from(range_verdicts(&Maps, query, kind as u8)))
 }
 
-/// [`Maps`] for port ranges, whose loop has up to 15 lookups: each is a function call, so that the verifier
-/// checks it once.
-struct Ranges;
-
-impl Rules for Ranges {
-    #[inline(always)]
-    fn verdict(&self, key: &PolicyKey) -> u8 {
-        rule_verdict_global(key) as u8
-    }
-
-    #[inline(always)]
-    fn opaque_zero(&self) -> u8 {
-        opaque_zero() as u8
-    }
-}
-
-/// See [`Rules::verdict`].
+/// See [`Rules::range_verdict`]. The loop over ranges has up to 15 of these calls, and the verifier checks this once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn rule_verdict_global(key: *const PolicyKey) -> u64 {
+pub extern "C" fn range_verdict_global(key: *const PolicyKey, bits: u32) -> u64 {
     // SAFETY: as in `verdicts_global`.
-    unsafe { key.as_ref() }.map_or(0, |key| u64::from(Maps.verdict(key)))
+    unsafe { key.as_ref() }.map_or(0, |key| u64::from(range_verdict(&Maps, key, bits as u8)))
 }
 
-/// See [`check_endpoint`].
+/// See [`check_endpoint`]. Returns the drop reason, or the [`ConntrackStatus`] in the second byte.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn check_endpoint_global(
-    skb: *mut __sk_buff,
     endpoint: *const Endpoint,
     ingress: u32,
     flow: *mut Flow,
     peer: u32,
 ) -> u64 {
-    let ingress = ingress != 0;
     // SAFETY: as in `verdicts_global`, and the caller lends the flow.
     let (Some(endpoint), Some(flow)) = (unsafe { endpoint.as_ref() }, unsafe { flow.as_mut() }) else {
         return u64::from(Reason::POLICY_DENIED.0);
@@ -210,17 +202,44 @@ pub extern "C" fn check_endpoint_global(
     if crate::trial::has_fault(InjectedFault::PolicySkippedForReplies) && flow.tcp_flags & tcp::ACK != 0 {
         return 0;
     }
-    let direction = if ingress { Direction::Ingress } else { Direction::Egress };
     let now = to_nanoseconds(flow.time);
-    let outcome = admit(&Maps, endpoint, direction, flow, peer, now, cluster_shift());
-    let set = if ingress { endpoint.ingress } else { endpoint.egress };
-    if set != PolicySet::NOT_ENFORCED {
-        events::policy_verdict(skb, flow, direction, (endpoint.identity, peer), outcome);
-    }
-    match outcome {
+    match admit(&Maps, endpoint, direction_of(ingress), flow, peer, now, cluster_shift()) {
         Ok(status) => u64::from(status.0) << 8,
         Err(reason) => u64::from(reason.0),
     }
+}
+
+/// Converts 1 to ingress and 0 to egress. Without a branch, because the compiler would make a copy of the code behind it for
+/// each direction, and the verifier would check both.
+#[inline(always)]
+fn direction_of(ingress: u32) -> Direction {
+    const _: () = assert!(Direction::Ingress as u8 == 1 && Direction::Egress as u8 == 2);
+    // SAFETY: the number is 1 or 2.
+    unsafe { core::mem::transmute(core::hint::black_box(2 - (ingress & 1) as u8)) }
+}
+
+/// Converts the result of [`check_endpoint_global`].
+#[inline(always)]
+fn to_status(number: u64) -> Result<ConntrackStatus, Reason> {
+    to_result(number & 0xff).map(|()| ConntrackStatus((number >> 8) as u8))
+}
+
+/// Reports the result of [`check_endpoint_global`], which is in the lower half of `outcome_and_peer`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn report_verdict_global(
+    skb: *mut __sk_buff,
+    endpoint: *const Endpoint,
+    ingress: u32,
+    flow: *const Flow,
+    outcome_and_peer: u64,
+) -> u64 {
+    // SAFETY: as in `verdicts_global`.
+    if let (Some(endpoint), Some(flow)) = (unsafe { endpoint.as_ref() }, unsafe { flow.as_ref() }) {
+        let identities = (endpoint.identity, (outcome_and_peer >> 32) as u32);
+        events::policy_verdict(skb, flow, direction_of(ingress), identities, to_status(outcome_and_peer));
+    }
+    0
 }
 
 /// See [`check_sender`].
@@ -322,15 +341,18 @@ pub fn check_endpoint(
     flow: &mut Flow,
     peer: u32,
 ) -> Result<ConntrackStatus, Reason> {
-    let number = check_endpoint_global(
-        ctx.skb.skb,
-        endpoint,
-        u32::from(matches!(direction, Direction::Ingress)),
-        flow,
-        peer,
-    );
-    to_result(number & 0xff)?;
-    Ok(ConntrackStatus((number >> 8) as u8))
+    let is_ingress = matches!(direction, Direction::Ingress);
+    let number = check_endpoint_global(endpoint, u32::from(is_ingress), flow, peer);
+    if (if is_ingress { endpoint.ingress } else { endpoint.egress }) != PolicySet::NOT_ENFORCED {
+        report_verdict_global(
+            ctx.skb.skb,
+            endpoint,
+            u32::from(is_ingress),
+            flow,
+            number | u64::from(peer) << 32,
+        );
+    }
+    to_status(number)
 }
 
 /// Checks the source and the identity of a packet from a tunnel, see [`sender::check`].

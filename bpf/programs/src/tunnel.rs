@@ -1,5 +1,7 @@
 //! Tunnel keys: the remote node and the identity of a packet in a tunnel.
 
+use core::mem::offset_of;
+
 use aya_ebpf::{
     bindings::{__sk_buff, bpf_tunnel_key},
     helpers::{bpf_skb_get_tunnel_key, bpf_skb_set_tunnel_key},
@@ -13,6 +15,12 @@ use crate::tables::Maps;
 /// The key has IPv6 addresses.
 const BPF_F_TUNINFO_IPV6: u64 = 1;
 const BPF_F_ZERO_CSUM_TX: u64 = 2;
+/// The bytes of a [`bpf_tunnel_key`] that the programs use: all before the local address.
+///
+/// The struct got that address in Linux 6.0 (commit 26101f5ab6bd). Older kernels refuse its full size with `EINVAL`, and
+/// newer ones accept both sizes.
+const KEY_SIZE: u32 = offset_of!(bpf_tunnel_key, __bindgen_anon_3) as u32;
+const _: () = assert!(KEY_SIZE == 28);
 /// Time to live of the outer packet.
 const TUNNEL_TTL: u8 = 64;
 /// An IPv6 header is longer than an IPv4 header by this many bytes.
@@ -70,9 +78,8 @@ pub fn write_key(skb: *mut __sk_buff, underlay: &Address, identity: u32) -> bool
         // insist.
         BPF_F_TUNINFO_IPV6
     };
-    let size = size_of::<bpf_tunnel_key>() as u32;
     // SAFETY: the key is valid for its size.
-    unsafe { bpf_skb_set_tunnel_key(skb, &mut key, size, flags) == 0 }
+    unsafe { bpf_skb_set_tunnel_key(skb, &mut key, KEY_SIZE, flags) == 0 }
 }
 
 #[repr(C)]
@@ -85,17 +92,26 @@ pub struct TunnelKey {
     pub identity: u32,
 }
 
-/// Reads the tunnel key of a packet.
+/// Reads the tunnel key of a packet into `tunnel`.
 ///
 /// # Errors
 /// [`Reason::INVALID_TUNNEL_KEY`] if the packet did not come from a tunnel.
 #[inline(always)]
-pub fn read_tunnel_key(ctx: &TcContext) -> Result<TunnelKey, Reason> {
-    let mut tunnel = TunnelKey::default();
-    match read_tunnel_key_global(ctx.skb.skb, &mut tunnel) {
-        0 => Ok(tunnel),
+pub fn read_tunnel_key(ctx: &TcContext, tunnel: &mut TunnelKey) -> Result<(), Reason> {
+    match read_tunnel_key_global(ctx.skb.skb, tunnel) {
+        0 => Ok(()),
         _ => Err(Reason::INVALID_TUNNEL_KEY),
     }
+}
+
+/// Returns the identity in the tunnel key of a packet.
+///
+/// # Errors
+/// Those of [`read_tunnel_key`].
+#[inline(always)]
+pub fn tunnel_identity(ctx: &TcContext) -> Result<u32, Reason> {
+    let mut tunnel = TunnelKey::default();
+    read_tunnel_key(ctx, &mut tunnel).map(|()| tunnel.identity)
 }
 
 /// See [`read_tunnel_key`]. Returns 0 on success.
@@ -117,16 +133,15 @@ pub extern "C" fn read_tunnel_key_global(skb: *mut __sk_buff, result: *mut Tunne
 #[inline(always)]
 pub fn read_key(skb: *mut __sk_buff) -> Option<TunnelKey> {
     let mut key = empty_tunnel_key();
-    let size = size_of::<bpf_tunnel_key>() as u32;
     // SAFETY: the key is valid for its size.
-    if unsafe { bpf_skb_get_tunnel_key(skb, &mut key, size, 0) } == 0 {
+    if unsafe { bpf_skb_get_tunnel_key(skb, &mut key, KEY_SIZE, 0) } == 0 {
         // SAFETY: the union was zeroed, and the kernel wrote an IPv4 address.
         let remote = unsafe { key.__bindgen_anon_1.remote_ipv4 };
         return Some(TunnelKey { source: Address::from_ipv4(remote.to_be_bytes()), identity: key.tunnel_id });
     }
     // The kernel returns the key of a tunnel over IPv6 only with this flag.
     // SAFETY: as above.
-    if unsafe { bpf_skb_get_tunnel_key(skb, &mut key, size, BPF_F_TUNINFO_IPV6) } != 0 {
+    if unsafe { bpf_skb_get_tunnel_key(skb, &mut key, KEY_SIZE, BPF_F_TUNINFO_IPV6) } != 0 {
         #[cfg(feature = "trial")]
         if let Some((identity, source)) = crate::trial::read_tunnel_key(&TcContext::new(skb)) {
             return Some(TunnelKey { source, identity });

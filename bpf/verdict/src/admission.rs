@@ -30,6 +30,7 @@ use crate::fragment::Fragments;
 use crate::identity::{Ipcache, is_allocated};
 use crate::packet::{Flow, tcp};
 use crate::policy::{Decision, PolicyQuery, Rules};
+use crate::stack::reloaded;
 
 /// Checks whether `endpoint` may send (egress) or receive (ingress) a packet, and tracks its connection.
 ///
@@ -71,7 +72,7 @@ fn check<T: Rules + Ipcache + Connections>(
         return Err(Reason::INVALID_PACKET);
     }
     if !is_syn(flow) && !flow.is_request() {
-        let replied = flow.replied_connection(direction, endpoint.tag());
+        let replied = reloaded(flow).replied_connection(direction, endpoint.tag());
         if flow.is_error() {
             if let Some(flags) = tables.connection_flags(&replied, now) {
                 return Ok(ConntrackStatus::REPLY.union(ConntrackStatus::from_flags(flags)));
@@ -80,8 +81,7 @@ fn check<T: Rules + Ipcache + Connections>(
             return Ok(ConntrackStatus::REPLY.union(status));
         }
     }
-    let connection = flow.connection(direction, endpoint.tag());
-    if flow.is_error() && tables.has_connection(&connection, now) {
+    if flow.is_error() && tables.has_connection(&reloaded(flow).connection(direction, endpoint.tag()), now) {
         // The error is about a reply of the endpoint.
         return Ok(ConntrackStatus::default());
     }
@@ -114,6 +114,8 @@ fn check<T: Rules + Ipcache + Connections>(
     if flow.is_error() {
         return Ok(ConntrackStatus::default());
     }
+    // Built again here, so that it shares its place on the stack with the query.
+    let connection = reloaded(flow).connection(direction, endpoint.tag());
     let flags = closed_flags(flow, ConnectionEntry::CLOSED_BY_SOURCE) | translated_flag(flow, direction);
     // A SYN starts a new connection, even on the ports of an old one.
     if !is_syn(flow) {

@@ -12,6 +12,8 @@
 //! which an attacker can create thousands a second, do not stay for hours.
 //! How entries are stored is in [`connection_table`](crate::connection_table).
 
+use core::hint::black_box;
+
 use landbridge_bpf_maps::{ConnectionEntry, ConnectionKey};
 
 use crate::packet::{Flow, protocol, tcp};
@@ -207,7 +209,8 @@ impl Lifetimes {
 
     #[inline(always)]
     const fn get(self, flags: u32) -> u32 {
-        LIFETIMES[self.0 & 3][flags as usize & 31]
+        // The compiler would mask the parts of `flags` before it combines them, and Linux 6.1 loses their bounds at an OR.
+        LIFETIMES[self.0 & 3][black_box(flags) as usize & 31]
     }
 }
 

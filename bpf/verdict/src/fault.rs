@@ -51,10 +51,10 @@ pub fn effect(
         Direction::Egress => flow.destination_port,
         Direction::Ingress => flow.source_port,
     };
-    let backend = FaultTarget::backend(*flow.peer_address(direction), port, flow.protocol);
-    let of_peer = faults.of_target(&FaultTarget::cluster(node.cluster))
-        | faults.of_target(&FaultTarget::node(node.underlay))
-        | faults.of_target(&backend);
+    // One statement for each key, so that they share their place on the stack.
+    let mut of_peer = faults.of_target(&FaultTarget::node(node.underlay));
+    of_peer |= faults.of_target(&FaultTarget::cluster(node.cluster));
+    of_peer |= faults.of_target(&FaultTarget::backend(*flow.peer_address(direction), port, flow.protocol));
     if of_peer == 0 {
         return Effect::None;
     }

@@ -42,6 +42,7 @@ pub mod policy;
 pub mod selection;
 pub mod sender;
 pub mod service_nat;
+pub mod stack;
 #[cfg(any(test, feature = "tables"))]
 pub mod tables;
 
@@ -51,5 +52,5 @@ pub use fragment::Fragments;
 pub use identity::{Ipcache, ipcache_entry};
 pub use masquerade::MasqueradeMappings;
 pub use packet::{Flow, Fragment, Packet, Scope, Translated, parse};
-pub use policy::{Decision, PolicyQuery, Rules, decide, range_verdicts, verdicts};
+pub use policy::{Decision, PolicyQuery, Rules, decide, range_verdict, range_verdicts, verdicts};
 pub use service_nat::{Candidates, ServiceFlows};

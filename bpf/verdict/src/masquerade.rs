@@ -21,6 +21,7 @@ use landbridge_bpf_maps::{Address, ConnectionKey, Direction, MasqueradeEntry, Ma
 
 use crate::conntrack::{Connections, REPLACEABLE, is_syn};
 use crate::packet::{Flow, has_ports, protocol};
+use crate::stack::reloaded;
 
 /// The map of masqueraded connections.
 pub trait MasqueradeMappings {
@@ -30,29 +31,19 @@ pub trait MasqueradeMappings {
     /// Inserts or replaces an entry; false if the map is full.
     fn replace_mapping(&self, key: &MasqueradeKey, entry: &MasqueradeEntry) -> bool;
 
-    /// Calls [`find_port`] with this map.
-    #[inline(always)]
-    fn find_port(
-        &self,
-        back: &mut MasqueradeKey,
-        owner: &MasqueradeEntry,
-        search: PortSearch,
-        now: u64,
-        is_new: bool,
-    ) -> bool
-    where
-        Self: Connections,
-    {
-        find_port(self, back, owner, search, now, is_new)
-    }
-
     /// Calls [`take_port`] with this map.
     #[inline(always)]
-    fn take_port(&self, back: &MasqueradeKey, owner: &MasqueradeEntry, now: u64, replaces: bool) -> bool
+    fn take_port(&self, flow: &Flow, source: &MasqueradeEntry, now: u64, replaces: bool) -> bool
     where
         Self: Connections,
     {
-        take_port(self, back, owner, now, replaces)
+        take_port(self, flow, source, now, replaces)
+    }
+
+    /// Calls [`store_mapping`] with this map.
+    #[inline(always)]
+    fn store_mapping(&self, flow: &Flow, source: &MasqueradeEntry) -> bool {
+        store_mapping(self, flow, source)
     }
 }
 
@@ -63,24 +54,6 @@ pub struct PortSearch {
     pub ports: [u16; 2],
     /// A random number that selects the first candidate.
     pub choice: u32,
-}
-
-impl PortSearch {
-    /// Packs all fields into a number.
-    #[inline(always)]
-    #[must_use]
-    pub const fn to_bits(self) -> u64 {
-        let Self { ports: [first, last], choice } = self;
-        first as u64 | (last as u64) << 16 | (choice as u64) << 32
-    }
-
-    /// The reverse of [`PortSearch::to_bits`].
-    #[inline(always)]
-    #[must_use]
-    #[expect(clippy::cast_possible_truncation, reason = "each takes its part")]
-    pub const fn from_bits(bits: u64) -> Self {
-        Self { ports: [bits as u16, (bits >> 16) as u16], choice: (bits >> 32) as u32 }
-    }
 }
 
 /// How many ports are tried before a connection is refused. In the second half, a new connection may also take
@@ -140,6 +113,8 @@ pub fn keeps_source<T: Connections>(tables: &T, flow: &Flow, endpoint_tag: u16, 
 
 /// Masquerades a new connection: finds a free port and stores both entries.
 ///
+/// `source` has the node's address and the endpoint tag of the pod, and gets the port.
+///
 /// # Errors
 /// [`Reason::NO_MASQUERADE_PORT`]; [`Reason::CONNECTION_NOT_TRACKED`] if the map is full; or
 /// [`Reason::MASQUERADE_UNSUPPORTED`] for SCTP, and for an ICMP message that is no request.
@@ -147,37 +122,14 @@ pub fn keeps_source<T: Connections>(tables: &T, flow: &Flow, endpoint_tag: u16, 
 pub fn create_mapping<T: MasqueradeMappings + Connections>(
     tables: &T,
     flow: &Flow,
-    endpoint_tag: u16,
-    node: &Address,
+    source: &mut MasqueradeEntry,
     search: PortSearch,
     now: u64,
-) -> Result<MasqueradeEntry, Reason> {
+) -> Result<(), Reason> {
     if !matches!(flow.protocol, protocol::TCP | protocol::UDP) && !flow.is_request() {
         // Replies could not be mapped back: that needs a port or an identifier that can be replaced.
         return Err(Reason::MASQUERADE_UNSUPPORTED);
     }
-    let mut key = key_of(flow);
-    key.local = *node;
-    let is_new = is_syn(flow) || flow.policy_protocol != protocol::TCP;
-    if !tables.find_port(&mut key, &port_holder(flow, endpoint_tag), search, now, is_new) {
-        return Err(Reason::NO_MASQUERADE_PORT);
-    }
-    let entry = MasqueradeEntry { address: key.local, port: key.local_port, endpoint_tag };
-    (key.local, key.local_port) = (flow.origin, flow.source_port);
-    if tables.replace_mapping(&key, &entry) { Ok(entry) } else { Err(Reason::CONNECTION_NOT_TRACKED) }
-}
-
-/// Finds a port that is free, or whose connection has ended, and takes it for `owner`: it is in `back`
-/// afterwards. `is_new` is false for a TCP connection that exists already, but has lost its port.
-#[inline(always)]
-pub fn find_port<T: MasqueradeMappings + Connections + ?Sized>(
-    tables: &T,
-    back: &mut MasqueradeKey,
-    owner: &MasqueradeEntry,
-    search: PortSearch,
-    now: u64,
-    is_new: bool,
-) -> bool {
     let [first, last] = search.ports.map(u64::from);
     let mut number = search.choice;
     let mut tries = 0;
@@ -185,28 +137,34 @@ pub fn find_port<T: MasqueradeMappings + Connections + ?Sized>(
         // A multiplication instead of a division: a number below the number of ports.
         let place = (u64::from(number) * (last + 1 - first)) >> 32;
         let [.., a, b] = (first + place).to_be_bytes();
-        back.local_port = [a, b];
-        if tables.take_port(back, owner, now, is_new && tries >= TRIES / 2) {
-            return true;
+        source.port = [a, b];
+        if tables.take_port(flow, source, now, tries >= TRIES / 2) {
+            return tables.store_mapping(flow, source).then_some(()).ok_or(Reason::CONNECTION_NOT_TRACKED);
         }
         number = number.wrapping_add(STRIDE);
         tries += 1;
     }
-    false
+    Err(Reason::NO_MASQUERADE_PORT)
 }
 
-/// Takes a port of the node for `owner`, unless it belongs to a connection that is alive at `now`. With
-/// `replaces`, a [replaceable](REPLACEABLE) one does not count.
+/// Takes the port of `source` for the sender of a packet, unless it belongs to a connection that is alive at `now`.
+///
+/// With `replaces`, a new connection also takes the port of a [replaceable](REPLACEABLE) one. A TCP connection that
+/// exists already, but has lost its port, never does.
 #[inline(always)]
 pub fn take_port<T: MasqueradeMappings + Connections + ?Sized>(
     tables: &T,
-    back: &MasqueradeKey,
-    owner: &MasqueradeEntry,
+    flow: &Flow,
+    source: &MasqueradeEntry,
     now: u64,
     replaces: bool,
 ) -> bool {
-    let Some(holder) = tables.mapping(back) else { return tables.claim_mapping(back, owner) };
-    if holder != *owner {
+    let back = MasqueradeKey { local: source.address, local_port: source.port, ..key_of(flow) };
+    let back = reloaded(&back);
+    let Some(holder) = tables.mapping(back) else {
+        return tables.claim_mapping(back, &port_holder(flow, source.endpoint_tag));
+    };
+    if holder != port_holder(flow, source.endpoint_tag) {
         let connection = ConnectionKey {
             source: holder.address,
             destination: back.remote,
@@ -216,13 +174,24 @@ pub fn take_port<T: MasqueradeMappings + Connections + ?Sized>(
             direction: Direction::Egress as u8,
             endpoint_tag: holder.endpoint_tag,
         };
-        if let Some(flags) = tables.connection_flags(&connection, now)
-            && !(replaces && flags & REPLACEABLE != 0)
-        {
-            return false;
+        if let Some(flags) = tables.connection_flags(&connection, now) {
+            let is_new = is_syn(flow) || flow.policy_protocol != protocol::TCP;
+            if !(replaces && is_new && flags & REPLACEABLE != 0) {
+                return false;
+            }
         }
     }
-    tables.replace_mapping(back, owner)
+    tables.replace_mapping(back, &port_holder(reloaded(flow), source.endpoint_tag))
+}
+
+/// Stores the entry for packets of the pod; false if the map is full.
+#[inline(always)]
+pub fn store_mapping<T: MasqueradeMappings + ?Sized>(
+    tables: &T,
+    flow: &Flow,
+    source: &MasqueradeEntry,
+) -> bool {
+    tables.replace_mapping(&key_of(flow), source)
 }
 
 /// Returns the pod that a packet to an address of the node belongs to; `None` if the packet is for the node

@@ -31,10 +31,16 @@ pub trait Rules {
         if unused_forms.has(form) { 0 } else { self.verdict(key) }
     }
 
+    /// Calls [`range_verdict`] with these rules.
+    #[inline(always)]
+    fn range_verdict(&self, key: &PolicyKey, bits: u8) -> u8 {
+        range_verdict(self, key, bits)
+    }
+
     /// Calls [`range_verdicts`] with these rules.
     #[inline(always)]
-    fn range_verdicts(&self, key: &PolicyKey, port_prefixes: u16) -> u8 {
-        range_verdicts(self, key, port_prefixes)
+    fn range_verdicts(&self, question: &PolicyQuery, kind: u8) -> u8 {
+        range_verdicts(self, question, kind)
     }
 
     /// Calls [`decide`] with these rules and `IP_BLOCKS`, for a packet that an endpoint sees in `direction`.
@@ -83,6 +89,31 @@ pub struct PolicyQuery {
     pub unused_forms: KeyForms,
 }
 
+impl PolicyQuery {
+    /// The key of the rule for the port itself and this [`PeerKind`]; `None` if the kind does not cover the peer.
+    #[inline(always)]
+    const fn key(&self, kind: u8) -> Option<PolicyKey> {
+        let Self { set, peer, shift, protocol, port, .. } = *self;
+        if !is_allocated(peer) && kind != IDENTITY && kind != ANY {
+            return None;
+        }
+        let peer = match kind {
+            IDENTITY => peer,
+            CLUSTER => cluster_of(peer, shift),
+            _ => 0,
+        };
+        Some(PolicyKey {
+            set,
+            peer,
+            port,
+            protocol,
+            kind,
+            port_prefix_len: PolicyKey::ONE_PORT,
+            reserved: [0; 3],
+        })
+    }
+}
+
 /// Returns the verdict of a policy set. Deny wins over allow, however precise the rules are.
 ///
 /// `block` returns the identity that `IP_BLOCKS` has for the peer's address, or 0. It does not count for the world: a
@@ -94,10 +125,10 @@ pub fn decide<R: Rules + ?Sized>(
     question: &mut PolicyQuery,
     block: impl FnOnce() -> u32,
 ) -> Decision {
-    let mut seen = rules.verdicts(question);
+    let mut seen = all_verdicts(rules, question);
     if !question.unused_forms.has(KeyForms::BLOCKS) && question.peer != identity::WORLD {
         question.peer = block();
-        seen |= rules.verdicts(question);
+        seen |= all_verdicts(rules, question);
     }
     // A verdict that this version does not know denies.
     match seen {
@@ -109,28 +140,30 @@ pub fn decide<R: Rules + ?Sized>(
 
 /// Combines the verdicts of all rules that match.
 #[inline(always)]
-pub fn verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery) -> u8 {
-    let PolicyQuery { set, peer, shift, protocol, port, port_prefixes, unused_forms } = *question;
-    if set == PolicySet::NOT_ENFORCED {
+fn all_verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery) -> u8 {
+    if question.set == PolicySet::NOT_ENFORCED {
         return ALLOW;
     }
-    let in_mesh = is_allocated(peer);
+    let mut seen = rules.verdicts(question);
+    if question.port_prefixes != 0 {
+        let mut kind = IDENTITY;
+        while kind <= ANY {
+            seen |= rules.range_verdicts(question, kind);
+            kind += 1;
+        }
+    }
+    seen
+}
+
+/// Combines the verdicts of the rules that match, except those with a port range.
+#[inline(always)]
+pub fn verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery) -> u8 {
+    let unused_forms = question.unused_forms;
     let mut seen = 0;
-    let mut kind = PeerKind::Identity as u8;
-    while kind <= PeerKind::Any as u8 {
-        let named = match kind {
-            IDENTITY => peer,
-            CLUSTER => cluster_of(peer, shift),
-            _ => 0,
-        };
-        if in_mesh || kind == IDENTITY || kind == ANY {
-            let port_prefix_len = PolicyKey::ONE_PORT;
-            let mut key =
-                PolicyKey { set, peer: named, port, protocol, kind, port_prefix_len, reserved: [0; 3] };
+    let mut kind = IDENTITY;
+    while kind <= ANY {
+        if let Some(mut key) = question.key(kind) {
             seen |= rules.form_verdict(&key, KeyForms::of_port(kind), unused_forms);
-            if port_prefixes != 0 {
-                seen |= rules.range_verdicts(&key, port_prefixes);
-            }
             key.port = [0, 0];
             key.port_prefix_len = 0;
             seen |= rules.form_verdict(&key, KeyForms::of_protocol(kind), unused_forms);
@@ -142,24 +175,27 @@ pub fn verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery) -> u8 {
     seen
 }
 
-/// Combines the verdicts of all rules for the peer of `key` and a port range of one of these sizes with its
-/// port.
+/// Combines the verdicts of the rules with a port range that match, for one [`PeerKind`].
 #[inline(always)]
-pub fn range_verdicts<R: Rules + ?Sized>(rules: &R, key: &PolicyKey, prefixes: u16) -> u8 {
-    let port = u16::from_be_bytes(key.port);
-    let mut key = *key;
-
+pub fn range_verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery, kind: u8) -> u8 {
+    let Some(key) = question.key(kind) else { return 0 };
+    let prefixes = question.port_prefixes;
     let mut seen = rules.opaque_zero();
     let mut bits = 1;
     while bits < PolicyKey::ONE_PORT {
         if prefixes & (1 << bits) != 0 {
-            key.port_prefix_len = bits;
-            key.port = (port & (u16::MAX << (PolicyKey::ONE_PORT - bits))).to_be_bytes();
-            seen |= rules.verdict(&key);
+            seen |= rules.range_verdict(&key, bits);
         }
         bits += 1;
     }
     seen
+}
+
+/// Returns the verdict of the rule for the range around the port of `key`, with a prefix of 1 to 15 bits.
+#[inline(always)]
+pub fn range_verdict<R: Rules + ?Sized>(rules: &R, key: &PolicyKey, bits: u8) -> u8 {
+    let port = u16::from_be_bytes(key.port) & !u16::MAX.wrapping_shr(bits.into());
+    rules.verdict(&PolicyKey { port: port.to_be_bytes(), port_prefix_len: bits, ..*key })
 }
 
 const IDENTITY: u8 = PeerKind::Identity as u8;

@@ -27,6 +27,7 @@ use landbridge_bpf_maps::{
 use crate::conntrack::{Connections, is_syn};
 use crate::packet::{Flow, SCTP_INIT, protocol};
 use crate::selection::{Request, Selected, Services, client_key, select, tuple_hash};
+use crate::stack::reloaded;
 
 /// The map of connections that are translated by packet.
 pub trait ServiceFlows {
@@ -228,7 +229,7 @@ pub fn search_step<S: Services + ?Sized>(
     if is_not_greater { next } else { index }
 }
 
-/// Returns the backend of an existing connection; `None` if the connection has to be assigned one.
+/// Writes the backend of an existing connection to `known`; false if the connection has to be assigned one.
 #[inline(always)]
 pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
     tables: &T,
@@ -236,21 +237,25 @@ pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
     flow: &Flow,
     flow_key: &ServiceFlowKey,
     now: u64,
-) -> Option<ServiceFlow> {
-    let known = tables.service_flow(flow_key)?;
-    let flags = tables.connection_flags(&connection_key(flow_key, &known), now)?;
+    known: &mut ServiceFlow,
+) -> bool {
+    let Some(entry) = tables.service_flow(flow_key) else { return false };
+    *known = entry;
+    let Some(flags) = tables.connection_flags(&connection_key(flow_key, reloaded(known)), now) else {
+        return false;
+    };
     let is_new_syn = is_syn(flow);
     // Clients of SCTP often have a fixed port, so a new association has the entry of the old one.
     let is_init = flow.policy_protocol == protocol::SCTP && flow.tcp_flags == SCTP_INIT;
     let may_change_backend =
         is_new_syn || is_init || flow.policy_protocol == protocol::UDP && !candidates.is_empty();
-    if is_new_syn && flags & ConnectionEntry::CLOSED != 0 || may_change_backend && !candidates.has(&known) {
-        return None;
+    if is_new_syn && flags & ConnectionEntry::CLOSED != 0 || may_change_backend && !candidates.has(known) {
+        return false;
     }
-    tables.has_reply_entry(flow_key, &known).then_some(known)
+    tables.has_reply_entry(flow_key, known)
 }
 
-/// Assigns a backend to a new connection and stores it.
+/// Assigns a backend to a new connection, stores it, and writes it to `entry`. Returns [`Candidate::is_new`].
 ///
 /// # Errors
 /// [`Reason::NO_SERVICE_BACKEND`]; [`Reason::CONNECTION_NOT_TRACKED`] if the map is full;
@@ -261,18 +266,20 @@ pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
     candidates: &O,
     flow_key: &ServiceFlowKey,
     now: u64,
-) -> Result<Candidate, Reason> {
+    entry: &mut ServiceFlow,
+) -> Result<bool, Reason> {
     let mut attempt = 0;
     while attempt < ATTEMPTS {
         let candidate = candidates.candidate(attempt).ok_or(Reason::NO_SERVICE_BACKEND)?;
-        if candidate.entry.address.is_ipv4() != flow_key.server.is_ipv4() {
+        *entry = candidate.entry;
+        if entry.address.is_ipv4() != flow_key.server.is_ipv4() {
             return Err(Reason::NO_SERVICE_BACKEND);
         }
         attempt += 1;
         let is_last = attempt == ATTEMPTS && flow_key.protocol != protocol::TCP;
-        if is_last || tables.is_backend_free(flow_key, &candidate.entry, now) {
-            let is_stored = tables.store_service_flow(flow_key, &candidate.entry);
-            return if is_stored { Ok(candidate) } else { Err(Reason::CONNECTION_NOT_TRACKED) };
+        if is_last || tables.is_backend_free(flow_key, entry, now) {
+            let is_stored = tables.store_service_flow(flow_key, entry);
+            return if is_stored { Ok(candidate.is_new) } else { Err(Reason::CONNECTION_NOT_TRACKED) };
         }
     }
     Err(Reason::CONNECTION_CONFLICT)
@@ -291,11 +298,15 @@ pub fn backend_for<T: ServiceFlows + Connections, O: Candidates>(
     flow_key: &ServiceFlowKey,
     now: u64,
 ) -> Result<Option<Candidate>, Reason> {
-    match existing_backend(tables, candidates, flow, flow_key, now) {
-        Some(entry) => Ok(Some(Candidate { entry, is_new: false })),
-        None if flow.is_error() => Ok(None),
-        None => assign_backend(tables, candidates, flow_key, now).map(Some),
+    let mut entry = ServiceFlow::default();
+    if existing_backend(tables, candidates, flow, flow_key, now, &mut entry) {
+        return Ok(Some(Candidate { entry, is_new: false }));
     }
+    if flow.is_error() {
+        return Ok(None);
+    }
+    let is_new = assign_backend(tables, candidates, flow_key, now, &mut entry)?;
+    Ok(Some(Candidate { entry, is_new }))
 }
 
 /// See [`ServiceFlows::is_backend_free`].
@@ -306,7 +317,9 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
     entry: &ServiceFlow,
     now: u64,
 ) -> bool {
-    match tables.connection_flags(&connection_key(flow_key, entry), now) {
+    let flags = tables.connection_flags(&connection_key(flow_key, entry), now);
+    let (flow_key, entry) = (reloaded(flow_key), reloaded(entry));
+    match flags {
         Some(flags) if flags & ConnectionEntry::CLOSED == ConnectionEntry::CLOSED => true,
         // The client connected to the backend directly.
         Some(flags) if flags & ConnectionEntry::TRANSLATED == 0 => false,
@@ -324,10 +337,10 @@ pub fn has_reply_entry<T: ServiceFlows + ?Sized>(
     flow_key: &ServiceFlowKey,
     known: &ServiceFlow,
 ) -> bool {
-    let (reply_key, reply_entry) = (reply_key_of(flow_key, known), reply_entry(flow_key));
+    let reply_key = reply_key_of(flow_key, known);
     match tables.service_flow(&reply_key) {
-        Some(found) => found == reply_entry,
-        None => tables.insert_service_flow(&reply_key, &reply_entry),
+        Some(found) => found == reply_entry(flow_key),
+        None => tables.insert_service_flow(&reply_key, &reply_entry(flow_key)),
     }
 }
 
@@ -338,8 +351,13 @@ pub fn store_service_flow<T: ServiceFlows + ?Sized>(
     flow_key: &ServiceFlowKey,
     entry: &ServiceFlow,
 ) -> bool {
-    tables.insert_service_flow(flow_key, entry)
-        && tables.insert_service_flow(&reply_key_of(flow_key, entry), &reply_entry(flow_key))
+    // Copies, because Linux 6.1 does not accept arguments of a global function as key or value.
+    let (mut key, mut value) = (*flow_key, *entry);
+    if !tables.insert_service_flow(&key, &value) {
+        return false;
+    }
+    (key, value) = (reply_key_of(flow_key, entry), reply_entry(flow_key));
+    tables.insert_service_flow(&key, &value)
 }
 
 /// The tracked connection between client and backend.

@@ -58,7 +58,9 @@ fn outgoing(
         Some(entry) => Ok(Some(entry)),
         None if keeps_source(tables, flow, endpoint, now) => Ok(None),
         None => {
-            create_mapping(tables, flow, endpoint, &NODE, PortSearch { ports: PORTS, choice }, now).map(Some)
+            let mut entry = MasqueradeEntry { address: NODE, port: [0; 2], endpoint_tag: endpoint };
+            create_mapping(tables, flow, &mut entry, PortSearch { ports: PORTS, choice }, now)?;
+            Ok(Some(entry))
         }
     }
 }

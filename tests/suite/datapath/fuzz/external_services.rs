@@ -184,7 +184,8 @@ impl Model {
         }
         // There is only one port.
         let search = PortSearch { ports: self.config.masquerade_ports, choice: 0 };
-        masquerade::create_mapping(&self.tables, flow, 0, &node, search, now)
+        let mut mapping = MasqueradeEntry { address: node, ..MasqueradeEntry::default() };
+        masquerade::create_mapping(&self.tables, flow, &mut mapping, search, now).map(|()| mapping)
     }
 
     /// A reply of a backend to an external client, or a packet from a tunnel with this identity.
