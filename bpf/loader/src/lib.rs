@@ -62,6 +62,8 @@ mod pinned_memory;
 mod range_allocator;
 mod services;
 mod sockets;
+#[cfg(test)]
+mod stack;
 mod syscall;
 mod tail_calls;
 #[cfg(feature = "trial")]

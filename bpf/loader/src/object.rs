@@ -5,7 +5,7 @@ use aya::EbpfLoader;
 use landbridge_bpf_maps::InjectedFault;
 
 // The ELF parser needs aligned bytes.
-static RELEASED: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/landbridge.o"));
+pub(crate) static RELEASED: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/landbridge.o"));
 #[cfg(feature = "trial")]
 static TRIAL: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/landbridge-trial.o"));
 
