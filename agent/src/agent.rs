@@ -22,7 +22,7 @@ use tracing::{info, warn};
 use crate::address_announcer::AddressAnnouncer;
 use crate::certificate::{CertificateRenewal, CertificateSource, CertificateState};
 use crate::cni_installation::CniDirs;
-use crate::config::{Config, Routing};
+use crate::config::Config;
 use crate::endpoints::{EndpointClient, EndpointTable};
 use crate::faults::FaultClient;
 use crate::feeds::{self, EVENT_QUEUE_LEN, NumberedEvent, PREFIXES};
@@ -101,7 +101,7 @@ impl Agent {
     #[allow(clippy::too_many_lines, reason = "it connects all parts of the agent, one after the other")]
     pub async fn bind(config: Config) -> anyhow::Result<Self> {
         let netlink = Netlink::connect()?;
-        let uplinks = preflight::check(&config, &netlink).await?;
+        let uplinks = preflight::check(&config, &netlink, preflight::Purpose::Start).await?;
         let client = KvClient::new(config.store.clone())?;
         let state = StateDir::open(&config.state_dir)?;
         let socket = NodeSocket::bind(&config.socket)?;
@@ -331,6 +331,9 @@ fn log_environment(datapath: &Datapath, config: &Config) {
     warn_about_conflicts(&config.masquerade_ports);
     log_dropping_chains(config.masquerade);
     let Kernel { release, missing } = datapath.kernel();
+    if datapath.kernel().is_older_than_tested() {
+        warn!(kernel = release, "this kernel accepts the programs, but is older than all tested ones");
+    }
     for feature in missing {
         let fallback = feature.fallback().unwrap_or_default();
         warn!(kernel = release, %feature, fallback, "kernel feature missing, using the fallback");
@@ -403,8 +406,6 @@ fn datapath_options(
         let [masquerade, masquerade6] = uplink.addresses.map(address);
         *setting = Uplink { masquerade, masquerade6, ..Uplink::NONE };
     }
-    let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
-    let is_direct = config.routing == Routing::Direct;
     DatapathOptions {
         pins: config.bpf_dir.clone(),
         cgroup: config.cgroup.clone(),
@@ -421,9 +422,7 @@ fn datapath_options(
             cluster: config.cluster_id.get().into(),
             cluster_shift: config.cluster_id.max_clusters().local_bits(),
             masquerade_ports: [*config.masquerade_ports.start(), *config.masquerade_ports.end()],
-            flags: flag(is_direct, NodeConfig::DIRECT)
-                | flag(config.masquerade, NodeConfig::MASQUERADE)
-                | flag(config.services.host_sockets_only, NodeConfig::HOST_SOCKETS_ONLY),
+            flags: config.datapath_flags(),
             // The loader adds the others.
             ..NodeConfig::default()
         },

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
+use landbridge_bpf_loader::maps::NodeConfig;
 use landbridge_bpf_loader::{Attachment, MapSizes};
 use landbridge_daemon::LogArgs;
 use landbridge_kvstore_client::{ClientOptions, TlsFiles};
@@ -435,6 +436,16 @@ pub struct Config {
     /// `None` if it is off.
     pub hubble: Option<HubbleConfig>,
     pub map_sizes: MapSizes,
+}
+
+impl Config {
+    /// The settings that switch parts of the BPF programs on, as [`NodeConfig::flags`].
+    pub(crate) fn datapath_flags(&self) -> u32 {
+        let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
+        flag(self.routing == Routing::Direct, NodeConfig::DIRECT)
+            | flag(self.masquerade, NodeConfig::MASQUERADE)
+            | flag(self.services.host_sockets_only, NodeConfig::HOST_SOCKETS_ONLY)
+    }
 }
 
 impl TryFrom<Args> for Config {

@@ -5,7 +5,9 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use landbridge_bpf_loader::{DatapathError, Kernel};
+use landbridge_bpf_loader::maps::{Address, NodeConfig, Uplink};
+use landbridge_bpf_loader::{DatapathError, Kernel, verify_programs};
+use landbridge_daemon::chain;
 use rustix::fs::statfs;
 use tracing::warn;
 
@@ -40,7 +42,7 @@ impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Root => write!(f, "not root: start the agent as root"),
-            Self::Kernel(error) => write!(f, "kernel cannot run the datapath: {error}"),
+            Self::Kernel(error) => write!(f, "kernel cannot run the datapath: {}", chain(error)),
             Self::CgroupV2(path) => {
                 write!(f, "no cgroup v2 at {}: mount it there, or set --cgroup to its path", path.display())
             }
@@ -69,15 +71,28 @@ impl Missing {
     }
 }
 
+/// What follows the checks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// The agent starts, and loads the programs in a moment.
+    Start,
+    /// `--check`
+    CheckOnly,
+}
+
 /// Checks all requirements, and returns the uplinks. Changes nothing.
 ///
 /// # Errors
 /// [`PreflightError`] with all missing requirements.
-pub(crate) async fn check(config: &Config, netlink: &Netlink) -> Result<Uplinks, PreflightError> {
+pub(crate) async fn check(
+    config: &Config,
+    netlink: &Netlink,
+    purpose: Purpose,
+) -> Result<Uplinks, PreflightError> {
     let mut missing = Vec::new();
     if !rustix::process::geteuid().is_root() {
         missing.push(Missing::Root);
-    } else if let Err(error) = Kernel::probe() {
+    } else if let Err(error) = check_kernel(config, purpose) {
         // Only root can probe the kernel. Features with a fallback are logged later, when the datapath is
         // loaded.
         missing.push(Missing::Kernel(error));
@@ -111,8 +126,31 @@ pub(crate) async fn check(config: &Config, netlink: &Netlink) -> Result<Uplinks,
 /// # Errors
 /// All missing requirements.
 pub async fn check_only(config: &Config) -> anyhow::Result<()> {
-    check(config, &Netlink::connect()?).await?;
+    check(config, &Netlink::connect()?, Purpose::CheckOnly).await?;
     Ok(())
+}
+
+/// Loads the programs, because only the verifier knows whether a kernel accepts them.
+///
+/// At the start on a tested kernel, this is left to the real load. On an older one, a rejection is likely, and should come
+/// before the agent changes the node's network.
+fn check_kernel(config: &Config, purpose: Purpose) -> Result<(), DatapathError> {
+    let kernel = Kernel::probe()?;
+    if purpose == Purpose::Start && !kernel.is_older_than_tested() {
+        return Ok(());
+    }
+    // The node may have no addresses yet. With these, the verifier sees the code of both IP families.
+    let (v4, v6) = (Address::from_ipv4([192, 0, 2, 1]), Address::from_words([1; 4]));
+    let constants = NodeConfig {
+        router: v4,
+        router6: v6,
+        uplinks: Uplink { masquerade: v4, masquerade6: v6, interface: 1 }.alone(),
+        overlay_mtu: 1450,
+        overlay_port: OVERLAY_PORT.into(),
+        flags: config.datapath_flags(),
+        ..NodeConfig::default()
+    };
+    verify_programs(&kernel, constants)
 }
 
 /// Whether a program or a tunnel interface uses a UDP port.

@@ -126,7 +126,6 @@ impl Datapath {
         let kernel = Kernel::probe()?;
         let newest = if kernel.has(Feature::TcxLinks) { Attachment::Tcx } else { Attachment::Clsact };
         let attachment = options.attachment.unwrap_or(newest);
-        let eperm_only = if kernel.has(Feature::SocketErrors) { 0 } else { NodeConfig::EPERM_ONLY };
         let mut uplinks = options.config.uplinks;
         debug_assert!(options.uplink_interfaces.len() <= MAX_UPLINKS);
         for (uplink, name) in uplinks.iter_mut().zip(&options.uplink_interfaces) {
@@ -135,7 +134,7 @@ impl Datapath {
         let has_uplink = !options.uplink_interfaces.is_empty();
         let needs_uplink = if has_uplink { 0 } else { NodeConfig::DIRECT | NodeConfig::MASQUERADE };
         let config = NodeConfig {
-            flags: options.config.flags & !needs_uplink | eperm_only,
+            flags: options.config.flags & !needs_uplink | kernel.node_flags(),
             overlay_interface: hooks::index_of(&options.overlay_interface)?,
             uplinks,
             netns_cookie: namespace_cookie().map_err(DatapathError::Namespace)?,

@@ -10,6 +10,7 @@ use aya::programs::links::LinkError;
 
 use crate::kernel_features::Feature;
 use crate::map_specs::MapSpec;
+use crate::verifier::Rejection;
 
 /// Why the datapath could not be loaded, attached or removed.
 #[derive(Debug, thiserror::Error)]
@@ -30,8 +31,8 @@ pub enum DatapathError {
     /// Two services share backends, or point to backends outside of the map.
     #[error("the pinned map SERVICES is damaged: delete the pins {0}, the agent fills new maps")]
     DamagedServices(PathBuf),
-    #[error("the kernel's verifier rejects program {program}, its log ends with:\n{log}")]
-    Rejected { program: &'static str, log: String },
+    #[error(transparent)]
+    Rejected(Rejection),
     #[error("cannot load program {program}")]
     Load { program: &'static str, source: ProgramError },
     #[error("cannot find interface {interface:?} in this network namespace")]
@@ -49,8 +50,6 @@ pub enum DatapathError {
     },
     #[error("cannot detach program {program} from {interface:?}")]
     Detach { program: &'static str, interface: String, source: Box<ProgramError> },
-    #[error("the kernel is {release}, but the BPF programs need Linux 5.15 or newer")]
-    OldKernel { release: String },
     #[error("the kernel {release} does not support {feature}: use a kernel that is built with it")]
     MissingFeature { release: String, feature: Feature },
     #[error("cannot replace program {program} of the pinned link {path}")]

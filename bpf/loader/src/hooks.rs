@@ -19,7 +19,9 @@ use rustix::net::{AddressFamily, SocketType, netdevice, socket};
 
 use crate::clsact;
 use crate::error::DatapathError;
+use crate::kernel_features;
 use crate::link::{self, replace_program};
+use crate::verifier::Rejection;
 
 /// Programs for the cgroup of the node.
 pub(crate) const SOCKET_PROGRAMS: [&str; 11] = [
@@ -51,9 +53,6 @@ pub(crate) const FAULT_PROGRAMS: [InterfaceProgram; 2] =
 
 /// Program for the interface through which the agent returns delayed packets.
 pub(crate) const DELAY_PROGRAMS: [InterfaceProgram; 1] = [("fault_release", TcAttachType::Ingress)];
-
-/// Number of lines from the end of the verifier log that an error shows.
-const VERIFIER_LINES: usize = 12;
 
 pub(crate) type InterfaceProgram = (&'static str, TcAttachType);
 
@@ -88,9 +87,11 @@ fn load(object: &mut Ebpf, names: impl Iterator<Item = &'static str>) -> Result<
             _ => return Err(DatapathError::Missing(name)),
         };
         outcome.map_err(|error| match error {
-            ProgramError::LoadError { verifier_log, .. } => {
-                let log = last_lines(&verifier_log.to_string(), VERIFIER_LINES);
-                DatapathError::Rejected { program: name, log }
+            ProgramError::LoadError { verifier_log, io_error } => {
+                match Rejection::new(name, kernel_features::release(), &verifier_log.to_string()) {
+                    Some(rejection) => DatapathError::Rejected(rejection),
+                    None => DatapathError::Load { program: name, source: ProgramError::IOError(io_error) },
+                }
             }
             source => DatapathError::Load { program: name, source },
         })?;
@@ -377,11 +378,6 @@ pub(crate) fn remove_others(
     others.try_for_each(|directory| remove_interface(directory, programs))
 }
 
-fn last_lines(text: &str, count: usize) -> String {
-    let lines: Vec<&str> = text.trim_end().lines().collect();
-    lines[lines.len().saturating_sub(count)..].join("\n")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -393,11 +389,5 @@ mod tests {
             assert!(!directory.contains('.'));
             assert_eq!(interface_of(&Path::new("/x").join(directory)), Some((name.to_owned(), 7)));
         }
-    }
-
-    #[test]
-    fn last_lines_returns_the_end_of_a_text() {
-        assert_eq!(last_lines("one\ntwo\nthree\n\n", 2), "two\nthree");
-        assert_eq!(last_lines("", 2), "");
     }
 }

@@ -5,11 +5,13 @@ use std::fmt;
 use aya::maps::MapType;
 use aya::programs::{ProgramType, SchedClassifier, TcAttachType};
 use aya::sys::{BpfHelper, is_helper_supported, is_map_supported};
+use landbridge_bpf_maps::NodeConfig;
 
 use crate::error::DatapathError;
 
-/// The oldest supported kernel, a long-term release.
-const OLDEST: (u32, u32) = (5, 15);
+/// The oldest kernel that tests run on. An older one may work, because distributions backport BPF features: RHEL 9 calls
+/// itself 5.14. So the number never refuses a kernel.
+pub(crate) const OLDEST_TESTED: (u32, u32) = (6, 1);
 /// Every network namespace has this interface.
 const LOOPBACK: &str = "lo";
 
@@ -62,17 +64,12 @@ impl Kernel {
     /// Detects the features of the running kernel.
     ///
     /// # Errors
-    /// [`DatapathError::OldKernel`] or [`DatapathError::MissingFeature`] if it cannot run the programs.
+    /// [`DatapathError::MissingFeature`] if it lacks a feature without a fallback.
     pub fn probe() -> Result<Self, DatapathError> {
-        let release = rustix::system::uname().release().to_string_lossy().into_owned();
-        Self::with(release, is_supported)
+        Self::with(release(), is_supported)
     }
 
     fn with(release: String, is_supported: impl Fn(Feature) -> bool) -> Result<Self, DatapathError> {
-        // A custom kernel may have a release without a version number. It may be new enough.
-        if version(&release).is_some_and(|version| version < OLDEST) {
-            return Err(DatapathError::OldKernel { release });
-        }
         let missing: Vec<Feature> =
             Feature::ALL.into_iter().filter(|feature| !is_supported(*feature)).collect();
         match missing.iter().find(|feature| feature.fallback().is_none()) {
@@ -84,6 +81,26 @@ impl Kernel {
     pub fn has(&self, feature: Feature) -> bool {
         !self.missing.contains(&feature)
     }
+
+    /// Whether its version is older than all that tests run on.
+    pub fn is_older_than_tested(&self) -> bool {
+        is_older_than_tested(&self.release)
+    }
+
+    /// The [`NodeConfig::flags`] that select the fallbacks in the programs.
+    pub(crate) fn node_flags(&self) -> u32 {
+        if self.has(Feature::SocketErrors) { 0 } else { NodeConfig::EPERM_ONLY }
+    }
+}
+
+/// The output of `uname -r`.
+pub(crate) fn release() -> String {
+    rustix::system::uname().release().to_string_lossy().into_owned()
+}
+
+/// False for a custom kernel without a version number.
+pub(crate) fn is_older_than_tested(release: &str) -> bool {
+    version(release).is_some_and(|version| version < OLDEST_TESTED)
 }
 
 fn is_supported(feature: Feature) -> bool {
@@ -107,13 +124,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_kernels_are_refused() {
-        for release in ["5.14.21-150500.55-default", "5.4.0", "4.18.0-553.el8.x86_64", "5.10.0-30-amd64"] {
-            let error = Kernel::with(release.to_owned(), |_| true).unwrap_err().to_string();
-            assert!(error.contains(release) && error.contains("5.15"), "{error}");
+    fn the_version_never_refuses_a_kernel() {
+        let kernel = |release: &str| Kernel::with(release.to_owned(), |_| true).unwrap();
+        for release in ["5.14.0-570.12.1.el9_6.x86_64", "4.18.0-553.el8.x86_64", "5.15.0-113-generic"] {
+            assert!(kernel(release).is_older_than_tested(), "{release}");
         }
-        for release in ["5.15.0", "5.15.0-113-generic", "6.1.0-rc1", "6.18.44", "10.0", "unknown"] {
-            assert_eq!(Kernel::with(release.to_owned(), |_| true).unwrap().missing, []);
+        for release in ["6.1.0-rc1", "6.18.44", "10.0", "unknown"] {
+            assert!(!kernel(release).is_older_than_tested(), "{release}");
         }
     }
 

@@ -20,7 +20,7 @@
 //! | load, take over and remove the datapath | `datapath.rs` |
 //! | upgrade from another map layout | `upgrade.rs` |
 //! | let a map start small and grow | `growth.rs` |
-//! | support another kernel | `kernel_features.rs` |
+//! | support another kernel | `kernel_features.rs`; what a rejection says: `verifier.rs` |
 //!
 //! Invariants:
 //! - Everything is pinned. The programs keep working when a [`Datapath`] is dropped or its process ends.
@@ -70,6 +70,7 @@ mod tail_calls;
 mod trial;
 mod typed_map;
 mod upgrade;
+mod verifier;
 
 pub use datapath::{Datapath, DatapathOptions};
 pub use datapath_maps::DatapathMaps;
@@ -93,3 +94,4 @@ pub use sockets::{ConnectedSockets, namespace_cookie};
 #[cfg(feature = "trial")]
 pub use trial::{Trial, TrialAction, TrialPacket, TrialResult};
 pub use typed_map::TypedMap;
+pub use verifier::{Rejection, verify_programs};

@@ -13,8 +13,6 @@ use super::values::Values;
 
 /// Tokens are bound to nodes since this version.
 const OLDEST_KUBERNETES: (u32, u32) = (1, 30);
-/// The BPF programs need its helper functions.
-const OLDEST_KERNEL: (u32, u32) = (5, 15);
 
 /// A `DaemonSet` that does the work of Landbridge, its name, and how to remove it.
 const OTHERS: [(&str, &str, &str); 15] = [
@@ -161,14 +159,6 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
                 .to_owned(),
         );
     }
-    let old = facts.nodes.iter().filter_map(|node| {
-        let release = &node.status.as_ref()?.node_info.as_ref()?.kernel_version;
-        (kernel_version(release)? < OLDEST_KERNEL).then(|| format!("{} ({release})", node.name_any()))
-    });
-    let old: Vec<_> = old.collect();
-    if !old.is_empty() {
-        problems.push(format!("these nodes need Linux 5.15 or newer: {}", old.join(", ")));
-    }
     let mut by_address: BTreeMap<&str, String> = BTreeMap::new();
     for node in &facts.nodes {
         let Some(address) = address(node) else { continue };
@@ -212,12 +202,6 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
 /// Returns the numbers of a version such as `1.2.3-rc.1`, without its suffix.
 fn version_numbers(version: &str) -> Vec<u32> {
     version.split(['.', '-', '+']).take(3).filter_map(|number| number.parse().ok()).collect()
-}
-
-/// Returns major and minor version of a release such as `6.8.0-45-generic`.
-fn kernel_version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|char: char| !char.is_ascii_digit()).map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
 #[cfg(test)]
@@ -275,7 +259,9 @@ mod tests {
     fn each_problem_has_a_next_step() {
         let fine = facts("6.8.0-45-generic", "192.0.2.1");
         assert_eq!(problems(&fine, &values()), Vec::<String>::new());
-        let mut bad = facts("5.4.17", "10.1.0.7");
+        // The checks on the nodes decide about kernels. RHEL 9 has the BPF features of much newer ones.
+        assert_eq!(problems(&facts("5.14.0-570.el9.x86_64", "192.0.2.1"), &values()), Vec::<String>::new());
+        let mut bad = facts("6.8.0", "10.1.0.7");
         bad.version = (1, 29);
         bad.nodes[0].spec.get_or_insert_default().pod_cidrs =
             Some(vec!["10.1.3.0/24".to_owned(), "fd10:1::/64".to_owned()]);
@@ -289,7 +275,6 @@ mod tests {
             "no node \"a2\"",
             "kubectl delete namespace kube-flannel",
             "--disable-kube-proxy",
-            "a1 (5.4.17)",
             "10.1.0.7",
             "fd10:1::/64",
         ];

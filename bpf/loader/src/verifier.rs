@@ -1,0 +1,132 @@
+//! Asks the kernel's verifier whether it accepts the programs, and explains a rejection.
+
+use std::fmt;
+
+use landbridge_bpf_maps::NodeConfig;
+
+use crate::error::DatapathError;
+use crate::kernel_features::{self, Kernel, OLDEST_TESTED};
+use crate::map_sizes::MapSizes;
+use crate::object::Build;
+use crate::{datapath, hooks};
+
+/// How much of the end of the verifier's log a rejection shows. Kubernetes keeps 2,048 bytes of a failed container's output.
+const LOG_LINES: usize = 8;
+const LINE_CHARS: usize = 120;
+/// The beginnings of the lines that follow the reason. Linux 7.3 has a line for each function.
+const STATISTICS: [&str; 4] = ["verification time ", "stack depth ", "processed ", "subprog "];
+
+/// The verifier has rejected a program. The first line of the text is complete without the others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejection {
+    pub program: &'static str,
+    /// The output of `uname -r`.
+    pub kernel: String,
+    /// The last lines of the verifier's log, without its statistics. Never empty.
+    log: Vec<String>,
+}
+
+impl Rejection {
+    /// Returns `None` if the log has no reason: then the load failed before the verifier ran, or after it.
+    pub(crate) fn new(program: &'static str, kernel: String, log: &str) -> Option<Self> {
+        let is_statistics = |line: &str| STATISTICS.iter().any(|start| line.starts_with(start));
+        let lines: Vec<&str> =
+            log.lines().filter(|line| !line.trim().is_empty() && !is_statistics(line)).collect();
+        let log: Vec<String> =
+            lines[lines.len().saturating_sub(LOG_LINES)..].iter().map(|&line| line.to_owned()).collect();
+        (!log.is_empty()).then_some(Self { program, kernel, log })
+    }
+
+    /// The verifier's own words.
+    pub fn reason(&self) -> &str {
+        self.log.last().map_or("", |line| line.trim())
+    }
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { program, kernel, log } = self;
+        write!(
+            f,
+            "the verifier of Linux {kernel} rejects the BPF program {program}: \"{}\"; ",
+            self.reason()
+        )?;
+        if kernel_features::is_older_than_tested(kernel) {
+            let (major, minor) = OLDEST_TESTED;
+            write!(f, "use Linux {major}.{minor} or newer, or ask for support of this kernel")?;
+        } else {
+            write!(f, "this is a bug of Landbridge: report it")?;
+        }
+        write!(f, " in the project's issue tracker, with this message (see docs/kernels.md)")?;
+        write!(f, "\n    the verifier's log ends with:")?;
+        log.iter().try_for_each(|line| write!(f, "\n    {line:.LINE_CHARS$}"))
+    }
+}
+
+impl std::error::Error for Rejection {}
+
+/// Loads the programs with these constants and small maps, and unloads them again. Attaches and pins nothing.
+///
+/// The programs for drills are left out, because the datapath works without them.
+///
+/// # Errors
+/// [`DatapathError::Rejected`] if the verifier rejects a program, or another [`DatapathError`] if the kernel lacks a kind of map
+/// or program, or the process lacks the permission.
+pub fn verify_programs(kernel: &Kernel, config: NodeConfig) -> Result<(), DatapathError> {
+    /// A ring buffer has at least one page, which has up to 64 KiB.
+    const EVENTS: u32 = 1 << 16;
+    let mut sizes = MapSizes::default();
+    sizes.fields().into_iter().for_each(|(_, size)| *size = 64);
+    let config = NodeConfig { flags: config.flags | kernel.node_flags(), ..config };
+    hooks::load_programs(&mut datapath::load(
+        Build::Released,
+        &[],
+        config,
+        &MapSizes { events: EVENTS, ..sizes },
+    )?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REASON: &str = "combined stack size of 7 calls is 528. Too large";
+
+    fn rejection(kernel: &str, log: &str) -> Option<String> {
+        Rejection::new("pod_slow", kernel.to_owned(), log).map(|rejection| rejection.to_string())
+    }
+
+    #[test]
+    fn the_first_line_has_the_reason_however_many_statistics_follow() {
+        let functions = "subprog 1 (hash_side) global insns_self 50 insns_total 50 stack 4\n".repeat(30);
+        let log = format!(
+            "Func#9 is safe for any args that match its prototype\n{REASON}\nverification time 5 usec\nstack depth 144+184\n\
+             {functions}processed 9459 insns (limit 1000000)\n\n"
+        );
+        let text = rejection("7.3.8+deb13-amd64", &log).unwrap();
+        let first = text.lines().next().unwrap();
+        for part in [REASON, "7.3.8+deb13-amd64", "pod_slow", "this is a bug", "issue tracker"] {
+            assert!(first.contains(part), "{part} is not in {first}");
+        }
+        assert!(text.contains("Func#9") && !text.contains("insns"), "{text}");
+    }
+
+    #[test]
+    fn a_rejection_has_the_end_of_a_long_log() {
+        let log: Vec<String> = (1..=100).map(|number| format!("{number}: (bf) r1 = r6")).collect();
+        let rejection = Rejection::new("pod_slow", String::new(), &log.join("\n")).unwrap();
+        assert_eq!(rejection.log, log[100 - LOG_LINES..]);
+    }
+
+    #[test]
+    fn an_old_kernel_gets_the_advice_to_upgrade() {
+        let text = rejection("5.10.0-30-amd64", REASON).unwrap();
+        assert!(text.contains("use Linux 6.1 or newer") && !text.contains("bug"), "{text}");
+    }
+
+    #[test]
+    fn a_log_without_a_reason_is_no_rejection() {
+        assert_eq!(rejection("6.1.0", ""), None);
+        assert_eq!(rejection("6.1.0", "processed 12 insns (limit 1000000)\n"), None);
+    }
+}
