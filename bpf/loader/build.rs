@@ -97,7 +97,9 @@ impl Toolchain {
     }
 
     fn compile(&self, out: &Path, feature: Option<&str>) -> Result<PathBuf, String> {
-        let target = out.join("bpf");
+        // `out` is `target/debug/build/<crate>/out`, and differs for lints and for each set of features. They share this
+        // folder, because `core` takes a minute to build.
+        let target = out.ancestors().nth(3).unwrap_or(out).join("bpf");
         let architecture = required("CARGO_CFG_TARGET_ARCH")?;
         let flags = [
             format!("--cfg=bpf_target_arch=\"{}\"", architecture.display()),
