@@ -19,8 +19,17 @@ use crate::LabError;
 /// something happens compares times itself.
 pub const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Time between two checks of a condition.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Limits of the pause between two checks of a condition.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+
+/// Returns the pause before the next check, after a wait of `waited` and a check that took `checked`.
+///
+/// Many checks start a program, and would take the CPU from the programs that they wait for. So a pause is at least as long
+/// as its check, and grows with the wait. A condition that holds soon is still noticed soon.
+fn pause(waited: Duration, checked: Duration) -> Duration {
+    (waited / 10).max(checked).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+}
 
 /// The result of checking a condition: `bool`, `Option` or `Result`.
 pub trait Condition {
@@ -75,12 +84,13 @@ pub fn wait_until<C: Condition>(what: &str, condition: impl FnMut() -> C) -> C::
 pub async fn wait_until_async<C: Condition>(what: &str, mut condition: impl AsyncFnMut() -> C) -> C::Value {
     let start = Instant::now();
     loop {
+        let check = Instant::now();
         match condition().await.check() {
             Ok(value) => return value,
             Err(reason) if start.elapsed() >= WAIT_TIMEOUT => {
                 panic!("{}", timed_out(what, WAIT_TIMEOUT, &reason))
             }
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) => tokio::time::sleep(pause(start.elapsed(), check.elapsed())).await,
         }
     }
 }
@@ -96,10 +106,11 @@ pub fn try_wait_until<C: Condition>(
 ) -> Result<C::Value, LabError> {
     let start = Instant::now();
     loop {
+        let check = Instant::now();
         match condition().check() {
             Ok(value) => return Ok(value),
             Err(reason) if start.elapsed() >= timeout => return Err(timed_out(what, timeout, &reason)),
-            Err(_) => thread::sleep(POLL_INTERVAL),
+            Err(_) => thread::sleep(pause(start.elapsed(), check.elapsed())),
         }
     }
 }
@@ -111,6 +122,15 @@ fn timed_out(what: &str, timeout: Duration, reason: &str) -> LabError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pauses_grow_with_the_wait_and_with_the_cost_of_a_check() {
+        let millis = |waited, checked| {
+            pause(Duration::from_millis(waited), Duration::from_millis(checked)).as_millis()
+        };
+        assert_eq!([millis(0, 0), millis(500, 0), millis(60_000, 0)], [2, 50, 200]);
+        assert_eq!([millis(80, 80), millis(1_000, 1_000)], [80, 200]);
+    }
 
     #[test]
     fn the_value_is_returned_once_the_condition_holds() {
