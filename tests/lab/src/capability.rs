@@ -53,12 +53,8 @@ pub(crate) fn require_root() -> Result<(), MissingCapability> {
     if rustix::process::geteuid().is_root() { Ok(()) } else { Err(MissingCapability::Root) }
 }
 
-pub(crate) fn kernel_is_at_least(wanted: (u32, u32)) -> bool {
-    version(&kernel()) >= Some(wanted)
-}
-
 /// The output of `uname -r`.
-pub(crate) fn kernel() -> String {
+fn kernel() -> String {
     rustix::system::uname().release().to_string_lossy().into_owned()
 }
 

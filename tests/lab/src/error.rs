@@ -68,6 +68,12 @@ pub enum LabError {
     Relay { link: String, reason: String },
     #[error("there is no etcd: run `cargo xtask setup`, or set LANDBRIDGE_ETCD")]
     NoEtcd,
+    #[error("there is no Linux {0} for virtual machines: run `cargo xtask setup --kernel {0}`")]
+    NoKernel(String),
+    #[error(
+        "the virtual machine with Linux {release} ended before its command (QEMU: {qemu}): see its output above"
+    )]
+    GuestEnded { release: String, qemu: String },
     #[error("{program} ended before it was ready; the end of its log:\n{log}")]
     ProgramEnded { program: String, log: String },
     #[error("timed out after {seconds} s waiting for: {what}")]

@@ -20,8 +20,10 @@
 //! | [`Kubernetes`] | run a real Kubernetes on a cluster of the lab |
 //! | [`Etcd`] | run a real etcd |
 //! | [`SimulatedKubernetesApi`] | test faults of the Kubernetes API, and many objects |
+//! | [`GuestKernel`] | run a command under another kernel |
 //! | [`unused_port`] | start a program that needs a port |
 //! | [`wait_until`], [`requirement::met`] | wait for a condition; skip a test |
+//! | [`by_size`] | make a test small in the gate, and large in `--full` |
 //!
 //! This crate uses no other crate of the project. It starts programs by their path.
 //!
@@ -61,9 +63,11 @@ mod removal;
 pub mod requirement;
 mod sighting;
 mod signal;
+mod size;
 mod spec;
 mod topology;
 mod traces;
+mod virtual_machine;
 mod wait;
 mod wiring;
 
@@ -91,7 +95,9 @@ pub use relay::{Direction, run_relay_process};
 pub use removal::{remove, remove_if_stale, remove_stale};
 pub use sighting::{Sighting, Tunnel, frames, sightings};
 pub use signal::{is_ending, wait_for_end};
+pub use size::{by_size, is_full_size};
 pub use spec::{ClusterSpec, LabSpec, Lifetime, PodWiring};
 pub use topology::Role;
 pub use traces::traces;
+pub use virtual_machine::GuestKernel;
 pub use wait::{Condition, WAIT_TIMEOUT, try_wait_until, wait_until, wait_until_async};

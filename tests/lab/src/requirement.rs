@@ -12,17 +12,19 @@
 //! ```
 //!
 //! Each skip is written to the file `LANDBRIDGE_SKIP_LOG`, as a line of JSON. `cargo xtask test` counts the
-//! lines. In CI it fails if a required group was skipped.
+//! lines. With `CI=true`, the test fails instead.
 
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::{env, fs, thread};
 
+use rustix::net::{AddressFamily, SocketType, ipproto, socket};
 use serde::Serialize;
 
 use crate::capability::{self, MissingCapability};
 use crate::kubernetes::{BUSYBOX, KubernetesPrograms};
+use crate::virtual_machine::{GuestKernel, MODPROBE, QEMU};
 
 /// A requirement of a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,11 +39,11 @@ pub enum Requirement {
     Firewall,
     /// etcd 3.5 or newer with its etcdctl. `cargo xtask setup` unpacks both from a newer release of Debian.
     NewerEtcd,
-    /// Kubernetes, and what it needs of the machine. `cargo xtask setup` builds it if there is a Go compiler.
+    /// Kubernetes, and what it needs of the machine. `cargo xtask setup --full` builds it if there is a Go compiler.
     Kubernetes,
-    /// Hubble's command line and relay. `cargo xtask setup` builds them if there is a Go compiler.
+    /// Hubble's command line and relay. `cargo xtask setup --full` builds them if there is a Go compiler.
     Hubble,
-    /// `cargo xtask setup` builds it if there is a Go compiler.
+    /// `cargo xtask setup --full` builds it if there is a Go compiler.
     Prometheus,
     /// dpkg, which builds and installs our package.
     Dpkg,
@@ -51,10 +53,14 @@ pub enum Requirement {
     Browser,
     /// systemd-analyze, which checks units.
     Systemd,
+    /// QEMU, and Debian's kernel of this series.
+    Guest(&'static str),
+    /// A kernel with SCTP sockets.
+    Sctp,
 }
 
-/// The oldest kernel that the BPF loader supports.
-const MIN_KERNEL_FOR_EBPF: (u32, u32) = (5, 15);
+/// With the value `true`, a test fails if it cannot run.
+pub(crate) const FORBID_SKIPS: &str = "CI";
 
 #[derive(Serialize)]
 struct Skip<'a> {
@@ -79,6 +85,8 @@ impl Requirement {
             Self::Helm => "helm",
             Self::Browser => "browser",
             Self::Systemd => "systemd",
+            Self::Guest(_) => "virtual machine",
+            Self::Sctp => "sctp",
         }
     }
 
@@ -93,33 +101,34 @@ impl Requirement {
             Self::Firewall => FIREWALL_TOOLS
                 .into_iter()
                 .find(|tool| !is_installed(tool))
-                .map(|tool| format!("there is no {tool}: run `cargo xtask setup --peers`")),
+                .map(|tool| format!("there is no {tool}: run `cargo xtask setup`")),
             Self::NewerEtcd => newer_etcdctl()
                 .is_none()
                 .then(|| "the newest etcd has no etcdctl in its folder: run `cargo xtask setup`".to_owned()),
             Self::Kubernetes => missing_for_kubernetes(),
-            Self::Hubble => hubble("hubble").is_none().then(|| {
-                "Hubble is not built: install Go (https://go.dev/dl), then run `cargo xtask setup`".to_owned()
-            }),
-            Self::Prometheus => prometheus().is_none().then(|| {
-                "Prometheus is not built: install Go (https://go.dev/dl), then run `cargo xtask setup`"
-                    .to_owned()
-            }),
+            Self::Hubble => hubble("hubble").is_none().then(|| not_built("Hubble")),
+            Self::Prometheus => prometheus().is_none().then(|| not_built("Prometheus")),
             Self::Dpkg => (!is_installed("dpkg-deb"))
                 .then(|| "there is no dpkg: packages are built and tested on Debian and Ubuntu".to_owned()),
-            Self::Helm => helm().is_none().then(|| {
-                "there is no helm: install Helm 4 (https://helm.sh/docs/intro/install), or build it as in \
-                 tests/kubernetes/helm/README.md"
-                    .to_owned()
-            }),
+            Self::Helm => helm().is_none().then(|| not_built("Helm")),
             Self::Browser => ["node", "npm", "chromium"]
                 .into_iter()
                 .find(|program| !is_installed(program))
-                .map(|program| format!("there is no {program}: run `cargo xtask setup`")),
+                .map(|program| format!("there is no {program}: run `cargo xtask setup --full`")),
             Self::Systemd => (!is_installed("systemd-analyze"))
                 .then(|| "there is no systemd-analyze: install systemd".to_owned()),
+            Self::Guest(series) => missing_for_guest(series),
+            Self::Sctp => {
+                socket(AddressFamily::INET, SocketType::STREAM, Some(ipproto::SCTP)).err().map(|error| {
+                    format!("this kernel has no SCTP ({error}): use `cargo xtask test --kernel 6.1`")
+                })
+            }
         }
     }
+}
+
+fn not_built(name: &str) -> String {
+    format!("{name} is not built: install Go (https://go.dev/dl), then run `cargo xtask setup --full`")
 }
 
 /// From Debian's packages `iptables` and `nftables`.
@@ -136,7 +145,7 @@ fn in_path(program: &str) -> Option<PathBuf> {
 
 /// Returns the path of helm: the one in the cache, or else an installed one.
 pub fn helm() -> Option<PathBuf> {
-    let cached = cache().map(|cache| cache.join("tools/bin/helm")).filter(|path| path.is_file());
+    let cached = cache().map(|cache| cache.join("peers/helm/bin/helm")).filter(|path| path.is_file());
     cached.or_else(|| in_path("helm"))
 }
 
@@ -155,6 +164,9 @@ pub fn kubernetes_tests(name: &str) -> Option<PathBuf> {
 }
 
 /// Returns whether this machine meets all requirements. If not, logs that the calling test is skipped.
+///
+/// # Panics
+/// Instead of a skip, with `CI=true`.
 pub fn met(requirements: &[Requirement]) -> bool {
     let unmet =
         requirements.iter().find_map(|requirement| Some((requirement.group(), requirement.missing()?)));
@@ -162,6 +174,7 @@ pub fn met(requirements: &[Requirement]) -> bool {
     // The test harness gives each thread the name of its test.
     let thread = thread::current();
     let test = thread.name().unwrap_or("unknown");
+    assert!(env::var_os(FORBID_SKIPS).is_none_or(|value| value != "true"), "CI skips no test, but {reason}");
     eprintln!("skipped: {test} ({group}): {reason}");
     if let Some(log) = env::var_os("LANDBRIDGE_SKIP_LOG") {
         record(Path::new(&log), &Skip { group, test, reason: &reason });
@@ -182,13 +195,6 @@ fn missing_for_ebpf() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some(MissingCapability::Root.to_string());
     }
-    if !capability::kernel_is_at_least(MIN_KERNEL_FOR_EBPF) {
-        let (major, minor) = MIN_KERNEL_FOR_EBPF;
-        return Some(format!(
-            "the BPF programs need Linux {major}.{minor} or newer, and this is {}",
-            capability::kernel()
-        ));
-    }
     let has_types = fs::exists("/sys/kernel/btf/vmlinux").unwrap_or(false);
     (!has_types).then(|| {
         "the kernel has no type information in /sys/kernel/btf/vmlinux: boot one with CONFIG_DEBUG_INFO_BTF".to_owned()
@@ -197,14 +203,22 @@ fn missing_for_ebpf() -> Option<String> {
 
 fn missing_for_kubernetes() -> Option<String> {
     if KubernetesPrograms::find().is_none() {
-        return Some(
-            "Kubernetes is not built: install Go (https://go.dev/dl), then run `cargo xtask setup`"
-                .to_owned(),
-        );
+        return Some(not_built("Kubernetes"));
     }
     let missing = [("runc", is_installed("runc")), ("busybox", Path::new(BUSYBOX).is_file())];
     let missing = missing.into_iter().find(|(_, is_installed)| !is_installed);
-    missing.map(|(program, _)| format!("there is no {program}: run `cargo xtask setup`"))
+    missing.map(|(program, _)| format!("there is no {program}: run `cargo xtask setup --full`"))
+}
+
+fn missing_for_guest(series: &str) -> Option<String> {
+    if env::consts::ARCH != "x86_64" {
+        return Some(
+            "virtual machines run the programs of this machine, and are only made for x86-64".to_owned(),
+        );
+    }
+    let missing = [QEMU, BUSYBOX, MODPROBE].into_iter().find(|program| !is_installed(program));
+    let missing = missing.map(|program| format!("there is no {program}: run `cargo xtask setup`"));
+    missing.or_else(|| GuestKernel::find(series).err().map(|error| error.to_string()))
 }
 
 /// Returns the path of etcd: `LANDBRIDGE_ETCD`, or else the newest one that `cargo xtask setup` has unpacked.
