@@ -24,6 +24,7 @@ mod packet_services;
 mod packets;
 mod policy;
 mod services;
+mod settings;
 mod socket_events;
 mod takeover;
 mod trial;

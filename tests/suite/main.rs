@@ -13,6 +13,7 @@ mod flow_relay;
 mod hubble;
 mod installation;
 mod ipv6_clusters;
+mod kernels;
 mod monitoring;
 mod traffic;
 mod two_clusters;

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use landbridge_bpf_loader::maps::{
-    Address, Backend, CidrKey, Endpoint, Fault, FaultTarget, IPV4_PREFIX_BITS, IpcacheEntry, NodeConfig,
-    NodeEntry, NodeNumber, SCHEMA, ServiceKey, ServiceSettings, Uplink,
+    Address, Backend, CidrKey, Endpoint, Fault, FaultTarget, IPV4_PREFIX_BITS, IpcacheEntry, NodeEntry,
+    NodeNumber, SCHEMA, ServiceKey, ServiceSettings,
 };
 use landbridge_bpf_loader::{Datapath, DatapathError, MapError, MapSizes};
 use landbridge_lab::requirement::{Requirement, met};
@@ -414,33 +414,4 @@ fn a_recreated_interface_gets_new_programs() {
     datapath.detach_endpoint("lxc.1").unwrap();
     datapath.detach_endpoint("lxc.1").unwrap();
     assert_eq!(attached(&datapath), [""; 0]);
-}
-
-#[test]
-fn every_program_stays_within_the_instruction_budget() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let (_lab, node) = one_node("budget");
-    let mut options = options(&node, 1);
-    let [v4, v6] = node.node_addresses().unwrap().underlay();
-    options.config.uplinks[0] = Uplink { masquerade: v4.into(), masquerade6: v6.into(), interface: 0 };
-    // The verifier skips code that is switched off, so each combination counts.
-    let both = NodeConfig::DIRECT | NodeConfig::MASQUERADE;
-    let uplinks = ["eth0".to_owned(), "lo".to_owned()];
-    for (flags, uplinks) in
-        [(0, 1), (NodeConfig::MASQUERADE, 1), (both, 1), (NodeConfig::MASQUERADE, 2), (both, 2)]
-            .map(|(flags, count)| (flags, &uplinks[..count]))
-    {
-        options.config.flags = flags;
-        options.uplink_interfaces = uplinks.to_owned();
-        let datapath = node.inside(|| Datapath::open(&options)).unwrap().unwrap();
-        let counts = datapath.verified_instructions().unwrap();
-        assert_eq!(counts.len(), 34);
-        println!("instructions with {flags} at {uplinks:?}: {counts:?}");
-        assert!(
-            counts.iter().all(|(_, count)| (1..10_000).contains(count)),
-            "{flags} at {uplinks:?}: {counts:?}"
-        );
-    }
 }

@@ -1,0 +1,118 @@
+//! The programs load with every setting that changes them. [`kernels`](crate::kernels) repeats this on other kernels.
+//!
+//! Settings are constants of the programs, and the verifier skips code that they switch off.
+
+use std::error::Error as _;
+
+use landbridge_bpf_loader::maps::{Address, NodeConfig, Uplink};
+use landbridge_bpf_loader::{Attachment, Datapath, DatapathOptions, Feature, Kernel};
+use landbridge_lab::requirement::{Requirement, met};
+use landbridge_lab::{Host, by_size};
+
+use super::fixture::{one_node, options};
+
+const DIRECT: u32 = NodeConfig::DIRECT;
+const MASQUERADE: u32 = NodeConfig::MASQUERADE;
+const HOST_SOCKETS_ONLY: u32 = NodeConfig::HOST_SOCKETS_ONLY;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Families {
+    Ipv4,
+    Ipv6,
+    Both,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Settings {
+    flags: u32,
+    families: Families,
+    uplinks: usize,
+    /// `--tc`: filters of a clsact qdisc, also if the kernel has tcx.
+    is_clsact: bool,
+}
+
+impl Settings {
+    const fn new(flags: u32, families: Families, uplinks: usize, is_clsact: bool) -> Self {
+        Self { flags, families, uplinks, is_clsact }
+    }
+
+    fn options(self, node: &Host) -> DatapathOptions {
+        let mut options = options(node, 1);
+        let [v4, v6] = node.node_addresses().unwrap().underlay().map(Address::from);
+        let (config, none) = (&mut options.config, Address::default());
+        let mut uplink = Uplink { masquerade: v4, masquerade6: v6, interface: 0 };
+        match self.families {
+            Families::Ipv4 => (config.router6, config.health6, uplink.masquerade6) = (none, none, none),
+            Families::Ipv6 => (config.router, config.health, uplink.masquerade) = (none, none, none),
+            Families::Both => {}
+        }
+        config.uplinks[..self.uplinks].fill(uplink);
+        config.flags = self.flags;
+        options.uplink_interfaces =
+            ["eth0", "lo"].into_iter().take(self.uplinks).map(str::to_owned).collect();
+        options.attachment = self.is_clsact.then_some(Attachment::Clsact);
+        options
+    }
+}
+
+/// Each routing, with and without masquerading, for each IP family. The other settings take turns.
+const ALL: [Settings; 14] = [
+    Settings::new(MASQUERADE, Families::Both, 2, false),
+    Settings::new(DIRECT | MASQUERADE | HOST_SOCKETS_ONLY, Families::Both, 2, true),
+    Settings::new(MASQUERADE, Families::Both, 1, true),
+    Settings::new(DIRECT | MASQUERADE, Families::Both, 1, false),
+    Settings::new(0, Families::Both, 1, false),
+    Settings::new(DIRECT, Families::Both, 1, false),
+    Settings::new(MASQUERADE | HOST_SOCKETS_ONLY, Families::Ipv4, 1, false),
+    Settings::new(DIRECT | MASQUERADE, Families::Ipv4, 1, false),
+    Settings::new(0, Families::Ipv4, 0, true),
+    Settings::new(DIRECT, Families::Ipv4, 2, false),
+    Settings::new(MASQUERADE, Families::Ipv6, 1, false),
+    Settings::new(DIRECT | MASQUERADE, Families::Ipv6, 2, false),
+    Settings::new(HOST_SOCKETS_ONLY, Families::Ipv6, 0, false),
+    Settings::new(DIRECT, Families::Ipv6, 1, true),
+];
+
+/// `budget` is for the instructions of each program, as the verifier counts them. The kernel's own limit is a million.
+fn assert_programs_load(all: &[Settings], budget: u32) {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let (_lab, node) = one_node("settings");
+    let kernel = Kernel::probe().unwrap();
+    println!("Linux {}, without: {:?}", kernel.release, kernel.missing);
+    for settings in all {
+        let open = || {
+            let mut datapath = Datapath::open(&settings.options(&node))?;
+            datapath.attach_faults().map(|()| datapath)
+        };
+        let datapath = node
+            .inside(open)
+            .unwrap()
+            .unwrap_or_else(|error| panic!("{settings:?}: {error}\n{:?}", error.source()));
+        assert_eq!(
+            datapath.attachment() == Attachment::Tcx,
+            kernel.has(Feature::TcxLinks) && !settings.is_clsact
+        );
+        let counts = datapath.verified_instructions().unwrap();
+        assert_eq!(counts.len(), 34);
+        println!(
+            "{settings:?}: the largest program is {:?}",
+            counts.iter().max_by_key(|(_, count)| count).unwrap()
+        );
+        assert!(counts.iter().all(|(_, count)| (1..budget).contains(count)), "{settings:?}: {counts:?}");
+    }
+}
+
+#[test]
+fn every_program_stays_within_the_instruction_budget() {
+    assert_programs_load(by_size(&ALL[..5], &ALL), 10_000);
+}
+
+/// For virtual machines, where each load takes seconds. The first two settings have nearly all code between them.
+///
+/// Older verifiers count up to twice as many instructions as the newest one.
+#[test]
+fn the_verifier_accepts_all_programs() {
+    assert_programs_load(by_size(&ALL[..2], &ALL), 20_000);
+}

@@ -1,0 +1,71 @@
+//! The datapath on the kernels that users run. Each test boots one of Debian's kernels, and runs a test of this binary there.
+
+mod guest;
+
+use std::env;
+use std::path::Path;
+
+use landbridge_lab::requirement::{Requirement, met};
+use landbridge_lab::{GuestKernel, Programs};
+
+const LOAD: &str = "datapath::settings::the_verifier_accepts_all_programs";
+const PACKETS: &str = "kernels::guest::connected_clusters_pass_packets";
+
+/// Runs a shell script in a virtual machine, with `$0` set to `program`. Fails unless it succeeds.
+fn assert_succeeds(series: &'static str, script: &str, program: &Path) {
+    if met(&[Requirement::Guest(series)]) {
+        let kernel = GuestKernel::find(series).unwrap();
+        let code = kernel.run(["sh".as_ref(), "-c".as_ref(), script.as_ref(), program.as_os_str()]).unwrap();
+        assert_eq!(code, 0, "`{script}` failed on Linux {}: see its output above", kernel.release());
+    }
+}
+
+fn assert_passes(series: &'static str, test: &str) {
+    // A test binary also succeeds if no test has this name.
+    let script =
+        format!(r#""$0" --list | grep -x '{test}: test' >/dev/null && "$0" --exact --nocapture {test}"#);
+    assert_succeeds(series, &script, &env::current_exe().unwrap());
+}
+
+#[test]
+fn programs_load_on_6_1() {
+    assert_passes("6.1", LOAD);
+}
+
+#[test]
+fn programs_load_on_6_12() {
+    assert_passes("6.12", LOAD);
+}
+
+#[test]
+fn programs_load_on_6_18() {
+    assert_passes("6.18", LOAD);
+}
+
+#[test]
+fn programs_load_on_7_3() {
+    assert_passes("7.3", LOAD);
+}
+
+#[test]
+fn packets_pass_on_6_1() {
+    assert_passes("6.1", PACKETS);
+}
+
+#[test]
+fn packets_pass_on_6_12() {
+    assert_passes("6.12", PACKETS);
+}
+
+/// Linux 5.10 has no pointers as arguments of global functions.
+#[test]
+fn the_agent_explains_a_rejection_on_5_10() {
+    let script = r#"
+        for check in --check ""; do
+            "$0" $check --cluster a --cluster-id 1 --node a1 --kvstore-endpoint http://127.0.0.1:2379 >/run/log 2>&1 && exit 1
+            cat /run/log
+            grep -Eq "verifier of Linux $(uname -r) rejects the BPF program [a-z0-9_]+: .{10,}; use Linux 6.1 .* issue tracker" /run/log || exit 1
+        done
+        [ -z "$(ls /sys/fs/bpf/landbridge)" ] && [ ! -e /sys/class/net/lb_vxlan ]"#;
+    assert_succeeds("5.10", script, &Programs::beside_this().unwrap().agent());
+}
