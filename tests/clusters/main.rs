@@ -1,4 +1,4 @@
-//! Tests with real Kubernetes clusters. They keep a small machine busy, so `cargo xtask test` runs nothing
+//! Tests with real Kubernetes clusters. They keep a small machine busy, so `cargo xtask test --full` runs nothing
 //! beside them.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -84,7 +84,7 @@ fn the_status_of_250_clusters_is_fast_and_needs_little_memory() {
 
     // It stays after the first output, so that the kernel still knows how much memory it has used.
     let mut command = Command::new(CLUSTERCTL);
-    command.args(["status", "--watch", "--config"]).arg(&config).stdout(Stdio::piped());
+    command.args(["status", "--watch", "--timeout=2m", "--config"]).arg(&config).stdout(Stdio::piped());
     let start = Instant::now();
     let mut process = command.spawn().unwrap();
     let lines = BufReader::new(process.stdout.take().unwrap()).lines().map(Result::unwrap);

@@ -163,7 +163,8 @@ fn ctrl_c_removes_the_lab_in_every_phase_of_the_tour() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    for phase in [STARTING, "Certificates", "Cluster b fails"] {
+    for phase in [STARTING, "Certificates", "Cluster b fails"].into_iter().take(landbridge_lab::by_size(2, 3))
+    {
         let mut tour = Command::new(CLUSTERCTL);
         tour.args(["demo", "run"]).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut tour = tour.spawn().unwrap();

@@ -17,6 +17,7 @@ pub(crate) fn run(random: &mut fastrand::Rng) -> Result<()> {
     let mut command = Command::new(cargo);
     command.args(["test", "--release", "--package", "landbridge-kvstore-server", "--test", "suite"]);
     command.args(["differential::ours_answers", "--", "--nocapture"]);
+    command.env("LANDBRIDGE_TEST_FULL", "1");
     command.env("LANDBRIDGE_DIFF_FIRST_SEED", random.u32(..).to_string());
     command.env("LANDBRIDGE_DIFF_SEEDS", SEEDS.to_string());
     command.env("LANDBRIDGE_DIFF_OPS", OPERATIONS.to_string());

@@ -6,6 +6,7 @@ mod kubernetes;
 mod kvstore_differential;
 mod kvstore_faults;
 mod lab_churn;
+mod random_seeds;
 mod resources;
 
 use std::process::ExitCode;
@@ -42,8 +43,9 @@ enum Command {
 /// A scenario uses this random generator for all choices, and cleans up after itself.
 type Scenario = fn(&mut fastrand::Rng) -> Result<()>;
 
-const SCENARIOS: [(&str, Scenario); 8] = [
+const SCENARIOS: [(&str, Scenario); 9] = [
     ("lab churn", lab_churn::run),
+    ("random seeds", random_seeds::run),
     ("kvstore differential", kvstore_differential::run),
     ("kvstore simulation", kvstore_faults::simulation),
     ("kvstore garbage", kvstore_faults::garbage),

@@ -8,8 +8,8 @@ use std::thread;
 use landbridge_bpf_loader::Attachment::{self, Clsact, Tcx};
 use landbridge_bpf_loader::maps::{Direction, Reason};
 use landbridge_bpf_loader::{Datapath, DatapathOptions};
-use landbridge_lab::Host;
 use landbridge_lab::requirement::{Requirement, met};
+use landbridge_lab::{Host, by_size};
 
 use super::fixture::{CLSACT, Mesh, connect, echo_server, run_again, wait_until};
 
@@ -30,14 +30,22 @@ const TESTS: [&str; 14] = [
     "datapath::takeover::another_process",
     "datapath::takeover::removing_the_pins",
 ];
+/// One test for each kind of interface, and one for the takeover.
+const FEW_TESTS: [&str; 4] = [
+    "datapath::faults::faults_act_on_clusters_nodes_and_backends_in_tunnels",
+    "datapath::masquerade::masqueraded_pods_get_their_own_replies",
+    "datapath::overlay::pods_of_two_nodes_talk",
+    "datapath::takeover::another_process",
+];
 
 #[test]
 fn the_datapath_works_with_clsact_filters() {
     if env::var_os(CLSACT).is_some() || !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let passed = run_again(&TESTS, CLSACT);
-    assert!(passed >= 30, "only {passed} tests ran");
+    let (tests, expected) = by_size((&FEW_TESTS[..], FEW_TESTS.len()), (&TESTS, 30));
+    let passed = run_again(tests, CLSACT);
+    assert!(passed >= expected, "only {passed} tests ran");
 }
 
 /// Counts the filters at both hooks of an interface.

@@ -166,7 +166,7 @@ fn attachment() -> Option<Attachment> {
 }
 
 /// Runs tests of this binary again with an environment variable set. Returns how many passed.
-pub(super) fn run_again(tests: &[&str], variable: &str) -> u32 {
+pub(super) fn run_again(tests: &[&str], variable: &str) -> usize {
     let mut command = Command::new(std::env::current_exe().unwrap());
     let output = command.args(tests).env(variable, "yes").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);

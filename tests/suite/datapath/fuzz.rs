@@ -28,17 +28,18 @@ use landbridge_bpf_loader::maps::{
 };
 use landbridge_bpf_loader::{Build, Trial, TrialAction, TrialPacket};
 use landbridge_bpf_verdict::{Flow, conntrack::is_alive, packet::tcp, parse, tables::v4};
+use landbridge_lab::by_size;
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::SIZES;
 use super::trial::{config, now, uplinks};
 use model::{Arrival, Model};
 
-/// The minimum number of packets.
-const MIN_PACKETS: u64 = 1_000_000;
+/// The minimum number of packets, in the gate and with `--full`.
+const MIN_PACKETS: (u64, u64) = (100_000, 1_000_000);
 /// Packets per random contents of the maps.
 const PACKETS_PER_MODEL: u64 = 500;
-/// Environment variables: the seed of a run to replay, and the number of packets.
+/// Environment variables: the seed, which `cargo xtask soak` chooses at random, and the number of packets.
 const SEED: &str = "LANDBRIDGE_FUZZ_SEED";
 const PACKETS: &str = "LANDBRIDGE_FUZZ_PACKETS";
 
@@ -64,12 +65,12 @@ type Steps = BTreeMap<Step, u64>;
 type Counts = BTreeMap<(Reason, Direction), TrafficCount>;
 
 #[test]
-fn a_million_random_packets_match_the_model() {
+fn random_packets_match_the_model() {
     if !met(&[Requirement::Ebpf]) {
         return;
     }
-    let seed = setting(SEED).unwrap_or_else(|| fastrand::u64(..));
-    let packets = setting(PACKETS).unwrap_or_default().max(MIN_PACKETS);
+    let (seed, min_packets) = (setting(SEED).unwrap_or(1), by_size(MIN_PACKETS.0, MIN_PACKETS.1));
+    let packets = setting(PACKETS).unwrap_or_default().max(min_packets);
     // Only the test object supports simulated tunnel keys.
     let released = Plan {
         build: Build::Released,
@@ -90,7 +91,7 @@ fn a_million_random_packets_match_the_model() {
         println!("{} took {times} packets", step.program());
         assert!(times >= ran / 20_000, "{SEED}={seed}: {} took only {times} packets", step.program());
     }
-    assert!(ran >= MIN_PACKETS, "only {ran} packets ran");
+    assert!(ran >= min_packets, "only {ran} packets ran");
     println!("{ran} packets ran, {SEED}={seed}");
     // What never happens is not tested, so each of these endings must be frequent enough.
     for ((program, reason, direction), endings) in OFTEN

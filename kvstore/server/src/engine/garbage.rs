@@ -41,7 +41,7 @@ fn number(variable: &str, default: u64) -> u64 {
 
 fn seeds() -> Range<u64> {
     let first = number("LANDBRIDGE_GARBAGE_FIRST_SEED", 1);
-    first..first + number("LANDBRIDGE_GARBAGE_SEEDS", 2_000)
+    first..first + number("LANDBRIDGE_GARBAGE_SEEDS", landbridge_lab::by_size(400, 2_000))
 }
 
 /// Peak memory of this process in bytes.

@@ -118,7 +118,7 @@ fn number(variable: &str, default: u64) -> u64 {
 #[test]
 fn histories_are_linearizable_despite_faults() {
     let first = number("LANDBRIDGE_SIMULATION_FIRST_SEED", 1);
-    let end = first + number("LANDBRIDGE_SIMULATION_SEEDS", 40);
+    let end = first + number("LANDBRIDGE_SIMULATION_SEEDS", landbridge_lab::by_size(6, 40));
     let next = std::sync::atomic::AtomicU64::new(first);
     let errors = Mutex::new(Vec::new());
     let total = Mutex::new(run::Summary::default());
@@ -165,7 +165,7 @@ fn planted_bugs_are_detected() {
 /// A member that starts without its data has forgotten its votes and the writes that it acknowledged.
 #[test]
 fn acknowledged_writes_survive_lost_disks() {
-    for seed in 1..=10 {
+    for seed in 1..=landbridge_lab::by_size(2, 10) {
         if let Err(error) = run::run(seed, plan::lost_disks(seed)) {
             panic!("seed {seed}: {error}");
         }

@@ -46,7 +46,7 @@ fn answers_and_events_are_consistent_despite_faults() {
     let _alone = ONE_TEST.lock().unwrap_or_else(PoisonError::into_inner);
     let kinds = [&plan::MACHINE_KINDS[..], &plan::KINDS].concat();
     let first = number("LANDBRIDGE_FAULT_FIRST_SEED", 1);
-    for seed in first..first + number("LANDBRIDGE_FAULT_SEEDS", 3) {
+    for seed in first..first + number("LANDBRIDGE_FAULT_SEEDS", landbridge_lab::by_size(1, 3)) {
         println!("seed {seed}");
         match run_one(seed, &kinds) {
             Ok(summary) => println!("seed {seed}: {summary}"),

@@ -31,6 +31,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use landbridge_lab::requirement::{Requirement, etcd, met};
+use landbridge_lab::{by_size, is_full_size};
 use tokio::task::JoinSet;
 
 use allowed::{ALLOWED_DIFFERENCES, NOT_GENERATED};
@@ -75,8 +76,10 @@ async fn compare(generator: fn(u64) -> Generator, share: u64, is_required: fn(&s
         return;
     }
     let etcd = etcd().unwrap();
-    let (seeds, length) =
-        (setting("LANDBRIDGE_DIFF_SEEDS", SEEDS), setting("LANDBRIDGE_DIFF_OPS", OPERATIONS));
+    let (seeds, length) = (
+        setting("LANDBRIDGE_DIFF_SEEDS", by_size(2, SEEDS)),
+        setting("LANDBRIDGE_DIFF_OPS", by_size(2_000, OPERATIONS)),
+    );
     let seeds = seeds.div_ceil(share);
     let first: u64 = setting("LANDBRIDGE_DIFF_FIRST_SEED", 1);
     let concurrent = setting("LANDBRIDGE_DIFF_CONCURRENT", CONCURRENT);
@@ -122,6 +125,10 @@ async fn compare(generator: fn(u64) -> Generator, share: u64, is_required: fn(&s
         println!("failed once, and succeeded when repeated: {failure}");
     }
     assert!(flaky.len() <= MAX_FLAKY_SEEDS, "{}", flaky.join("\n"));
+    // Some options are too rare for two seeds.
+    if !is_full_size() {
+        return;
+    }
     let mut missing = all.coverage.missing();
     missing.retain(|option| is_required(option));
     assert_eq!(missing, [""; 0], "these options were never generated or seen");

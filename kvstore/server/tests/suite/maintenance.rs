@@ -204,7 +204,7 @@ async fn a_damaged_backup_is_refused() {
     engine.backup().write(&mut bytes).unwrap();
     engine.shutdown().await.unwrap();
     let path = dir.path().join("backup.db");
-    for at in (0..bytes.len()).step_by(7) {
+    for at in (0..bytes.len()).step_by(landbridge_lab::by_size(61, 7)) {
         let mut changed = bytes.clone();
         changed[at] ^= 1;
         fs::write(&path, &changed).unwrap();

@@ -127,7 +127,7 @@ mod tests {
     /// Half of the random characters have a meaning in YAML.
     #[test]
     fn corrupted_files_never_panic() {
-        for seed in 0..5_000 {
+        for seed in 0..landbridge_lab::by_size(500, 5_000) {
             let mut dice = fastrand::Rng::with_seed(seed);
             let mut text: Vec<char> = SAMPLE.chars().collect();
             for _ in 0..dice.u8(1..5) {

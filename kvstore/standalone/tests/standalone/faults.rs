@@ -66,7 +66,9 @@ fn run_seeds(environment: &str, default: u64, run: impl Fn(u64) -> Result<Summar
 
 #[test]
 fn responses_and_events_on_loopback_are_consistent() {
-    run_seeds("loopback", 2, |seed| block_on(async { run(seed, &plan::KINDS, Loopback::start()).await }));
+    run_seeds("loopback", landbridge_lab::by_size(1, 2), |seed| {
+        block_on(async { run(seed, &plan::KINDS, Loopback::start()).await })
+    });
 }
 
 #[test]

@@ -85,14 +85,14 @@ fn delay_loss_and_duplicates_have_the_configured_size() {
     let (near, far) = (lab.host("a1p1").unwrap(), addresses(&lab.host("b1p1").unwrap()));
     let link = lab.link("a").unwrap();
 
-    let delay = Duration::from_millis(50);
+    let delay = Duration::from_millis(400);
     link.set(Direction::Outbound, Impairment { delay, ..Impairment::NONE }).unwrap();
     for address in far {
         let summary = near.ping(address, 10, Duration::from_millis(100)).unwrap();
         let shortest = summary.shortest.unwrap_or_else(|| panic!("no reply: {summary:?}"));
         // Timestamps are rounded to microseconds. Twice the delay would mean that both directions are
         // delayed.
-        assert!(shortest >= Duration::from_micros(49_990) && shortest < delay * 2, "{summary:?}");
+        assert!(shortest >= Duration::from_micros(399_990) && shortest < delay * 2, "{summary:?}");
     }
 
     link.set(Direction::Outbound, Impairment { loss: Share::percent(10), ..Impairment::NONE }).unwrap();

@@ -17,6 +17,10 @@ use tokio::net::TcpStream;
 use crate::api::http::post;
 use crate::api::store::{Client, TestStore, within_timeout};
 
+fn seeds() -> u64 {
+    number("LANDBRIDGE_GARBAGE_SEEDS", landbridge_lab::by_size(400, 2_000))
+}
+
 fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().unwrap())
 }
@@ -178,7 +182,7 @@ async fn corrupt_messages_are_answered() {
     let requests = requests();
     let mut sender = connect(&ours).await;
     let first = number("LANDBRIDGE_GARBAGE_FIRST_SEED", 1);
-    for seed in first..first + number("LANDBRIDGE_GARBAGE_SEEDS", 2_000) {
+    for seed in first..first + seeds() {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (method, message) = &requests[rng.usize(..requests.len())];
         let mut message = message.clone();
@@ -210,7 +214,7 @@ async fn corrupt_messages_are_answered() {
 async fn corrupt_json_is_answered() {
     let ours = start().await;
     let first = number("LANDBRIDGE_GARBAGE_FIRST_SEED", 1);
-    for seed in first..first + number("LANDBRIDGE_GARBAGE_SEEDS", 2_000) / 4 {
+    for seed in first..first + seeds() / 4 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (path, text) = JSON[rng.usize(..JSON.len())];
         let mut text = text.as_bytes().to_vec();
@@ -236,7 +240,7 @@ async fn a_corrupt_first_request_ends_the_connection() {
     let plain = TestStore::start(AccessRules::Open, None).await;
     let encrypted = TestStore::start(AccessRules::Open, Some(ca.server_files())).await;
     let first = number("LANDBRIDGE_GARBAGE_FIRST_SEED", 1);
-    for seed in first..first + number("LANDBRIDGE_GARBAGE_SEEDS", 2_000) / 4 {
+    for seed in first..first + seeds() / 4 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut bytes = BEGINNINGS[rng.usize(..BEGINNINGS.len())].to_vec();
         corrupt(&mut bytes, &mut rng);
