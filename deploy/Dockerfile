@@ -7,7 +7,7 @@ FROM debian:bookworm AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates cargo-web gcc git libc6-dev rustc-web
 WORKDIR /landbridge
 COPY . .
-RUN cargo xtask setup --without-kubernetes && cargo xtask images --root /image
+RUN cargo xtask setup --without-tests && cargo xtask images --root /image
 
 FROM scratch
 COPY --from=build /image /

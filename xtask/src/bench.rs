@@ -16,7 +16,7 @@ const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
 
 /// Run a benchmark: kvstore, datapath, datapath-programs, flows, kubernetes, source, mesh or lab
 ///
-/// Compares Landbridge with other software in the same run. `cargo xtask setup --peers` installs that
+/// Compares Landbridge with other software in the same run. `cargo xtask setup --full` installs that
 /// software.
 #[derive(clap::Args)]
 #[command(after_help = "Examples:\n  cargo xtask bench kvstore --quick")]

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! <cache>/lock                       locked by the xtask process that changes the cache
-//! <cache>/tools/bin/                 bpf-linker, cargo-deny
+//! <cache>/tools/bin/                 bpf-linker, cargo-deny, cargo-nextest
 //! <cache>/peers/etcd-<version>/      Debian packages, unpacked: usr/bin/etcd{,ctl}
+//! <cache>/peers/linux-<series>/      kernels for virtual machines
 //! <cache>/.staging-*                 incomplete downloads and builds
 //! ```
 //!

@@ -22,13 +22,19 @@ pub(crate) fn with_cargo_environment(program: &Path) -> Command {
     command
 }
 
-/// Builds the programs of some packages.
+/// The programs of a cluster, and the command line.
+pub(crate) const PROGRAMS: [&str; 5] =
+    ["clusterctl", "landbridge-agent", "landbridge-apiserver", "landbridge-cni", "landbridge-kvstore"];
+
+/// Builds programs for this machine, in the build that tests use.
 ///
 /// Debug builds do not affect measured times, because the kernel does the work.
-pub(crate) fn build_programs(packages: &[&str]) -> anyhow::Result<()> {
+pub(crate) fn build_programs(programs: &[&str]) -> anyhow::Result<()> {
     let mut build = cargo();
-    build.args(["build", "--bins"]);
-    build.args(packages.iter().flat_map(|package| ["--package", package]));
+    // `--package` would change the features of dependencies, and so build them again. `--examples` builds nothing, but
+    // switches on the features of dev-dependencies, as tests do.
+    build.args(["build", "--workspace", "--examples"]);
+    build.args(programs.iter().flat_map(|program| ["--bin", program]));
     let status = build.status().context("cannot run cargo")?;
     ensure!(status.success(), "`{}` failed", process::describe(&build));
     Ok(())

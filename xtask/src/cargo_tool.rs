@@ -20,19 +20,21 @@ pub(crate) struct CargoTool {
     pub(crate) arguments: Vec<String>,
     /// Environment variables for the build.
     pub(crate) variables: Vec<(&'static str, String)>,
+    /// Of the build on 2 cores.
+    pub(crate) minutes: u8,
 }
 
 impl CargoTool {
     /// Builds the tool and returns its path in the cache.
     pub(crate) fn install(&self, cache: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
         let (name, version) = (self.name, self.version);
-        println!("setup: building {name} {version}, which takes about a minute");
+        println!("setup: building {name} {version}, which takes about {} min on 2 cores", self.minutes);
         let start = Instant::now();
         let staging = cache.staging(name)?;
         let mut install = cargo::cargo_for_install();
-        install
-            .args(["install", "--locked", "--no-track", &format!("{name}@{version}")])
-            .args(&self.arguments);
+        // An optimised build takes three times as long, and these tools spend little time in their own code.
+        install.args(["install", "--locked", "--no-track", "--debug", &format!("{name}@{version}")]);
+        install.args(&self.arguments).env("CARGO_PROFILE_DEV_DEBUG", "0");
         install.arg("--root").arg(staging.path());
         install.envs(self.variables.iter().map(|(variable, value)| (variable, value)));
         install.env("CARGO_TARGET_DIR", staging.path().join("target"));

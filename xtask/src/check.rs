@@ -16,7 +16,7 @@ pub(crate) struct Args {}
 
 pub(crate) fn run(_: &Args) -> ExitCode {
     // Lints and documentation need the BPF programs, and these need the tools of setup.
-    setup::run_or_warn(&setup::Args::without_kubernetes());
+    setup::install_or_warn(&[]);
     let mut report = Report::default();
     report.record("format", || stream(cargo::cargo().args(["fmt", "--all", "--check"])));
     report.record("format, bpf/programs", check_bpf_format);

@@ -7,9 +7,6 @@ use std::{
 
 use crate::{cargo, images, process, setup, workspace};
 
-/// The packages with the programs of the demo.
-const PROGRAMS: [&str; 4] = ["clusterctl", "landbridge-agent", "landbridge-apiserver", "landbridge-kvstore"];
-
 /// Connect two clusters on this machine and show what Landbridge does
 ///
 /// Installs missing tools, builds all programs, then runs `clusterctl demo run`. Needs root.
@@ -21,7 +18,7 @@ Examples:
 pub(crate) struct Args {
     /// Use two real Kubernetes clusters, and install Landbridge on them
     ///
-    /// Builds Kubernetes first, which needs Go and takes 20 minutes the first time.
+    /// Builds Kubernetes first, which needs Go and takes 15 minutes the first time.
     #[arg(long)]
     kubernetes: bool,
     /// Options of `clusterctl demo run`, or another command of `clusterctl demo`
@@ -33,14 +30,11 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     let mut command = Command::new(workspace::target_dir().join("debug/clusterctl"));
     let is_command = args.rest.first().is_some_and(|first| !first.as_encoded_bytes().starts_with(b"-"));
     command.arg("demo").args((!is_command).then_some("run"));
+    setup::install(if args.kubernetes { &[setup::Extra::Kubernetes] } else { &[] })?;
+    cargo::build_programs(&cargo::PROGRAMS)?;
     if args.kubernetes {
-        setup::run(&setup::Args::default())?;
-        cargo::build_programs(&PROGRAMS)?;
         images::write_debug()?;
         command.arg("--kubernetes");
-    } else {
-        setup::run(&setup::Args::without_kubernetes())?;
-        cargo::build_programs(&PROGRAMS)?;
     }
     command.args(args.rest);
     process::become_command(command)

@@ -1,17 +1,23 @@
-//! `cargo xtask lab`: runs `clusterctl demo` from the source tree, or a real Kubernetes.
+//! `cargo xtask lab`: runs `clusterctl demo` from the source tree, a real Kubernetes, or another kernel.
 
 use std::{
     ffi::OsString,
     process::{Command, ExitCode},
 };
 
-use crate::{cargo, process, setup, workspace};
+use anyhow::anyhow;
 
-/// Run `clusterctl demo` from the source tree, or a real Kubernetes
+use crate::{
+    cargo, process,
+    setup::{self, Extra, Linux},
+    workspace,
+};
+
+/// Run `clusterctl demo` from the source tree, a real Kubernetes, or a command under another kernel
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// `kubernetes` with its options, or arguments of `clusterctl demo`
+    /// `kubernetes` with its options, `kernel` with a series and a command, or arguments of `clusterctl demo`
     #[arg(value_name = "ARGS", trailing_var_arg = true, allow_hyphen_values = true)]
     rest: Vec<OsString>,
 }
@@ -21,27 +27,31 @@ Examples:
   # Run a Kubernetes cluster with Landbridge until Ctrl-C
   cargo xtask lab kubernetes
 
+  # Run a command as root in a virtual machine with Linux 6.1, which sees the files of this one
+  cargo xtask lab kernel 6.1 target/debug/clusterctl demo run
+
   # Remove labs of killed tests
   cargo xtask lab clean";
 
-/// The packages with the programs of `cargo xtask lab kubernetes`.
-const KUBERNETES_PACKAGES: [&str; 5] = [
-    "clusterctl",
-    "landbridge-agent",
-    "landbridge-apiserver",
-    "landbridge-kvstore",
-    "landbridge-kubernetes-lab",
-];
+/// The program that runs a command under another kernel.
+pub(crate) const GUEST: &str = "landbridge-guest";
 
-pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
-    if let Some((_, rest)) = args.rest.split_first().filter(|(first, _)| *first == "kubernetes") {
-        setup::run(&setup::Args::default())?;
-        cargo::build_programs(&KUBERNETES_PACKAGES)?;
-        let mut command = Command::new(workspace::target_dir().join("debug/landbridge-kubernetes-lab"));
-        command.args(rest);
-        return process::become_command(command);
-    }
-    let mut command = cargo::cargo();
-    command.args(["run", "--package", "clusterctl", "--", "demo"]).args(args.rest);
+pub(crate) fn run(Args { rest }: Args) -> anyhow::Result<ExitCode> {
+    let (extra, program, arguments) = match &rest[..] {
+        [first, options @ ..] if first == "kubernetes" => {
+            (Some(Extra::Kubernetes), "landbridge-kubernetes-lab", options.to_vec())
+        }
+        [first, arguments @ ..] if first == "kernel" => {
+            let series = arguments.first().map(|series| series.to_string_lossy()).unwrap_or_default();
+            let linux =
+                Linux::parse(&series).map_err(|known| anyhow!("there is no kernel {series:?}: {known}"))?;
+            (Some(Extra::Guest(linux)), GUEST, arguments.to_vec())
+        }
+        _ => (None, "clusterctl", [vec!["demo".into()], rest].concat()),
+    };
+    setup::install(extra.as_slice())?;
+    cargo::build_programs(&[&cargo::PROGRAMS[..], &[program]].concat())?;
+    let mut command = Command::new(workspace::target_dir().join("debug").join(program));
+    command.args(arguments);
     process::become_command(command)
 }

@@ -38,7 +38,10 @@ Examples:
 
   # Run the tests whose names contain a word, then all checks of CI
   cargo xtask test failover
-  cargo xtask check";
+  cargo xtask check
+
+  # Send packets between two clusters on Linux 6.1, in a virtual machine
+  cargo xtask test --kernel 6.1";
 
 #[derive(Subcommand)]
 enum Command {

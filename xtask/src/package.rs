@@ -86,9 +86,11 @@ fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
         install(&root.join("DEBIAN").join(name), content, mode)?;
     }
     let package = folder.join(format!("landbridge_{VERSION}_{}.deb", architecture.name()));
-    let mut build = Command::new("dpkg-deb");
-    build.args(["--root-owner-group", "-Zgzip", "--build"]).arg(&root).arg(&package);
-    process::run_quietly(&mut build).context("cannot build the package")?;
+    // Tests unpack a debug build at once.
+    let compression = if build == Build::Debug { "-Znone" } else { "-Zgzip" };
+    let mut dpkg = Command::new("dpkg-deb");
+    dpkg.args(["--root-owner-group", compression, "--build"]).arg(&root).arg(&package);
+    process::run_quietly(&mut dpkg).context("cannot build the package")?;
     workspace::remove(&root)?;
     Ok(package)
 }

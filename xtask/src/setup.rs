@@ -12,11 +12,13 @@ mod disk;
 mod distro;
 mod etcd;
 mod etcd_version;
+mod extra;
 mod facts;
 mod gather;
 mod go_module;
 mod kubernetes;
 mod kubernetes_tests;
+mod linux;
 mod packages;
 mod plan;
 mod tools;
@@ -27,79 +29,87 @@ use anyhow::{Context, bail};
 
 use crate::{
     cache::{Cache, LockedCache},
-    process,
+    process, test,
 };
+pub(crate) use extra::Extra;
 use facts::Facts;
-pub(crate) use go_module::ETCD;
 use go_module::GoModule;
-use plan::{Extras, Plan, Step, plan};
+pub(crate) use go_module::{ETCD, HELM, HUBBLE, PROMETHEUS};
+pub(crate) use linux::{LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux};
+use plan::{Plan, Step, plan};
+pub(crate) use tools::nextest;
 
-/// Install the tools for builds, tests and the demo
+/// Install the tools for builds, the demo and `cargo xtask test`
 ///
-/// As root, installs missing Debian packages. Puts other tools and an etcd for tests into
-/// `~/.cache/landbridge`, or into `$LANDBRIDGE_CACHE`. Building Kubernetes and other
-/// programs for tests takes about 20 minutes, once.
-#[derive(clap::Args, Default)]
+/// As root, installs missing Debian packages. Puts other tools, an etcd and kernels for tests into
+/// `~/.cache/landbridge`, or into `$LANDBRIDGE_CACHE`. The other commands do this themselves, for what they need.
+#[derive(clap::Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct Args {
-    /// Also install software for benchmarks: iptables and nftables
+    /// Only install what the build and the demo need
+    #[arg(long, alias = "without-kubernetes", conflicts_with = "full")]
+    without_tests: bool,
+    /// Also install what `cargo xtask test --full` needs; building Kubernetes and other programs takes 25 minutes, once
     #[arg(long)]
-    peers: bool,
+    full: bool,
     /// Also build Kubernetes' own network tests, for `cargo xtask soak kubernetes`
-    #[arg(long, conflicts_with = "without_kubernetes")]
-    kubernetes_tests: bool,
-    /// Do not build Kubernetes, Hubble and Prometheus; their tests are then skipped
     #[arg(long)]
-    without_kubernetes: bool,
+    kubernetes_tests: bool,
+    /// Also install QEMU and this kernel of Debian
+    #[arg(long, value_name = "SERIES", value_parser = Linux::parse)]
+    kernel: Option<Linux>,
     /// Print the steps, but do not run them
     #[arg(long)]
     dry_run: bool,
 }
 
-impl Args {
-    /// Everything that the build and the demo need.
-    pub(crate) fn without_kubernetes() -> Self {
-        Self { without_kubernetes: true, ..Self::default() }
-    }
-
-    /// Everything that Kubernetes' own tests need.
-    pub(crate) fn with_kubernetes_tests() -> Self {
-        Self { kubernetes_tests: true, ..Self::default() }
-    }
-
-    fn extras(&self) -> Extras {
-        Extras {
-            peers: self.peers,
-            kubernetes: !self.without_kubernetes,
-            kubernetes_tests: self.kubernetes_tests,
-        }
-    }
-}
+/// What Kubernetes' own tests need.
+pub(crate) const KUBERNETES_TESTS: [Extra; 2] = [Extra::Kubernetes, Extra::KubernetesTests];
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+    let mut extras = if args.without_tests { Vec::new() } else { test::extras(args.full) };
+    let more =
+        KUBERNETES_TESTS.into_iter().filter(|_| args.kubernetes_tests).chain(args.kernel.map(Extra::Guest));
+    extras.extend(more.filter(|extra| !extras.contains(extra)).collect::<Vec<_>>());
+    if args.dry_run { dry_run(&look(&Cache::open()?, &extras)?.1) } else { install(&extras) }
+}
+
+/// Installs the tools of the build, and `extras`.
+pub(crate) fn install(extras: &[Extra]) -> anyhow::Result<()> {
     let cache = Cache::open()?;
-    let (_, planned) = look(&cache, args.extras())?;
+    let (_, planned) = look(&cache, extras)?;
     if planned.is_empty() {
         nothing_to_do(&planned);
         return Ok(());
     }
-    if args.dry_run {
-        return dry_run(&planned);
-    }
     let locked = cache.lock()?;
     // Another setup may have finished meanwhile.
-    let (facts, planned) = look(&cache, args.extras())?;
+    let (facts, planned) = look(&cache, extras)?;
     if planned.is_empty() {
         nothing_to_do(&planned);
         return Ok(());
     }
     disk::check(&planned.needs(), &facts.disks)?;
     let start = Instant::now();
-    let planned = run_steps(planned, facts, args.extras(), &locked)?;
+    let planned = run_steps(planned, facts, extras, &locked)?;
     print_notes(&planned);
     finish(&planned)?;
     println!("setup: done ({:.0?})", start.elapsed());
     Ok(())
+}
+
+/// What setup cannot do on this machine.
+pub(crate) struct Limits {
+    /// Only the pure crates can be built.
+    pub(crate) lacks_build_tools: bool,
+    /// What is missing, and how to get it.
+    pub(crate) advice: Vec<String>,
+}
+
+/// Finds the limits of [`install`] within a second or two, without a change of the machine.
+pub(crate) fn limits(extras: &[Extra]) -> anyhow::Result<Limits> {
+    let (_, Plan { lacks_build_tools, by_hand, notes, .. }) = look(&Cache::open()?, extras)?;
+    Ok(Limits { lacks_build_tools, advice: [by_hand, notes].concat() })
 }
 
 /// Builds programs that only some commands need, unless the cache has them. Returns the Go compiler.
@@ -113,8 +123,8 @@ pub(crate) fn build_on_demand(module: &'static GoModule, cache: &Cache) -> anyho
 }
 
 /// Prints a warning if setup fails. For commands that work partly without it.
-pub(crate) fn run_or_warn(args: &Args) {
-    if let Err(error) = run(args) {
+pub(crate) fn install_or_warn(extras: &[Extra]) {
+    if let Err(error) = install(extras) {
         eprintln!("warning: setup is incomplete: {error:#}");
     }
 }
@@ -124,18 +134,22 @@ fn nothing_to_do(planned: &Plan) {
     println!("setup: nothing to do");
 }
 
-fn look(cache: &Cache, extras: Extras) -> anyhow::Result<(Facts, Plan)> {
-    let mut facts = gather::gather(cache)?;
+fn look(cache: &Cache, extras: &[Extra]) -> anyhow::Result<(Facts, Plan)> {
+    let mut facts = gather::gather(cache, extras)?;
     let mut planned = plan(&facts, extras);
     if !planned.is_empty() && !facts.is_root {
         // Only root can update the package lists, so the plan depends on their present content.
-        facts.offered = gather::offered_packages(&facts.installed);
+        facts.offered = gather::offered_packages(&facts.installed, extras);
         planned = plan(&facts, extras);
     }
     Ok((facts, planned))
 }
 
 fn dry_run(planned: &Plan) -> anyhow::Result<()> {
+    if planned.is_empty() {
+        nothing_to_do(planned);
+        return Ok(());
+    }
     for step in &planned.steps {
         println!("setup: would {step}");
     }
@@ -147,12 +161,12 @@ fn dry_run(planned: &Plan) -> anyhow::Result<()> {
 fn run_steps(
     mut planned: Plan,
     mut facts: Facts,
-    extras: Extras,
+    extras: &[Extra],
     locked: &LockedCache<'_>,
 ) -> anyhow::Result<Plan> {
     if planned.steps.first() == Some(&Step::RefreshPackageLists) {
         let output = apt::update()?;
-        facts.offered = gather::offered_packages(&facts.installed);
+        facts.offered = gather::offered_packages(&facts.installed, extras);
         apt::check_lists(&facts.offered, &output)?;
         planned = plan(&facts, extras);
     }
@@ -179,6 +193,12 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
         }
         Step::InstallBpfLinker { llvm_major } => {
             tools::bpf_linker(*llvm_major).install(locked)?;
+        }
+        Step::InstallNextest => tools::install_nextest(locked)?,
+        Step::UnpackLinux(linux, mirror) => {
+            let release =
+                linux.unpack(mirror, locked).with_context(|| format!("cannot get Linux {}", linux.series))?;
+            println!("setup: unpacked Linux {release} ({:.0?})", start.elapsed());
         }
         Step::BuildKubernetes { go } => {
             println!("setup: building Kubernetes, which takes about 15 minutes on 2 cores");

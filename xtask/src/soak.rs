@@ -34,17 +34,13 @@ Examples:
   # Run etcd's own tests of leases against the store
   cargo xtask soak etcd --focus Lease";
 
-/// The packages with the programs of `cargo xtask soak kubernetes`.
-const KUBERNETES_PACKAGES: [&str; 5] =
-    ["clusterctl", "landbridge-agent", "landbridge-apiserver", "landbridge-kvstore", "landbridge-soak"];
-
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     if args.rest.first().is_some_and(|first| first == "etcd") {
         return etcd::run(&etcd::Args::parse_from(args.rest));
     }
     if args.rest.first().is_some_and(|first| first == "kubernetes") {
-        setup::run(&setup::Args::with_kubernetes_tests())?;
-        cargo::build_programs(&KUBERNETES_PACKAGES)?;
+        setup::install(&setup::KUBERNETES_TESTS)?;
+        cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;
         let mut command = Command::new(workspace::target_dir().join("debug/landbridge-soak"));
         command.args(args.rest);
         return process::become_command(command);

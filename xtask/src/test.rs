@@ -1,68 +1,119 @@
-//! `cargo xtask test`: runs all tests, and counts skipped ones.
+//! `cargo xtask test`: installs what the selected tests need, and runs them with cargo-nextest.
 //!
 //! ```text
-//! cargo test --no-run ─► binaries ─┐
-//!                                  ├─ jobs ─ counts ─┐
-//! cargo test --doc ────────────────┘                 ├─ verdict ─ `N passed, N failed, N skipped`
-//! skip log ──────────────────────────────────────────┘
+//! options ─► parts ─► needs ─► setup ─► nextest ─► JUnit report ─┐
+//!                                       cargo test --doc ────────┼─► verdict ─► `N passed, N failed, N skipped`
+//!                                       skip log ────────────────┘
 //! ```
 //!
 //! A test that cannot run on this machine writes a line to the skip log and returns. Rust's test harness counts
-//! it as passed, so the result is corrected with the skip log.
+//! it as passed, so the result is corrected with the skip log. Timeouts and groups are in `.config/nextest.toml`.
 
-mod binaries;
 mod counts;
-mod jobs;
+mod parts;
 mod skip_log;
 mod verdict;
 
 use std::{
-    env,
-    process::{Command, ExitCode},
+    env, fs,
+    io::{BufRead, BufReader},
+    process::{Command, ExitCode, Stdio},
 };
 
-use crate::{cargo, images, package, process, setup};
-use jobs::Job;
+use anyhow::Context;
+
+use crate::{
+    cache::Cache,
+    cargo, images, lab, package, process,
+    setup::{self, Extra, Linux},
+    workspace,
+};
+use parts::{Need, Selection};
 use skip_log::SkipLog;
 use verdict::Run;
 
-/// The test that installs the container image.
-const IMAGE_TEST: &str = "the_tour_of_kubernetes_works";
-/// The test that installs the package.
-const PACKAGE_TEST: &str = "installation::the_units_of_the_package_start";
+/// The crates that need no tool but cargo, and whose tests need no root.
+const PURE_CRATES: [&str; 5] = [
+    "landbridge-agent-mesh",
+    "landbridge-bpf-maps",
+    "landbridge-bpf-verdict",
+    "landbridge-kvstore-schema",
+    "landbridge-kvstore-store",
+];
+/// See `.config/nextest.toml`.
+const SLOTS_PER_PROCESSOR: usize = 5;
+/// The seed of property tests. `cargo xtask soak` uses random ones.
+const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
 
-/// Run all tests
+/// Run the tests: the gate of CI, or all
 ///
-/// Installs missing tools first. Tests with network namespaces and eBPF need root. Others are skipped on
-/// machines that cannot run them, and listed with the reason. With CI=true, such skips are errors.
+/// The gate covers every feature at a small size, with the real kernel and real sockets. Installs missing tools first.
+///
+/// Tests with network namespaces and eBPF need root. A test that cannot run on this machine is skipped, and listed with
+/// the reason. With CI=true, it fails.
 #[derive(clap::Args)]
+#[command(after_help = "\
+Examples:
+  # All tests whose names contain a word
+  cargo xtask test failover
+
+  # Two parts of the long tests; only Hubble and the kernels are installed for them
+  cargo xtask test --full hubble kernels
+
+  # The tests of masquerading on Linux 6.1, with their output
+  cargo xtask test --kernel 6.1 --show-output datapath::masquerade")]
 pub(crate) struct Args {
-    /// Run only tests whose names contain one of these words
+    /// Run only tests whose names contain one of these words, or these parts of --full
     #[arg(value_name = "FILTER")]
     filters: Vec<String>,
+    /// Use large sizes, and add the parts kernels, kubernetes, hubble, prometheus, helm, browser, large and mutations
+    #[arg(long)]
+    full: bool,
+    /// Run each test in a virtual machine with this kernel of Debian: 6.1, 6.12, 6.18 or 7.3
+    ///
+    /// Without a filter, loads the programs, and sends packets between two clusters. Needs neither root nor KVM.
+    #[arg(long, value_name = "SERIES", value_parser = Linux::parse)]
+    kernel: Option<Linux>,
+    /// Also show the output of tests that pass
+    #[arg(long)]
+    show_output: bool,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    setup::run_or_warn(&setup::Args::default());
-    let skip_log = SkipLog::create()?;
-    let in_ci = env::var_os("CI").is_some_and(|value| value == "true");
-
-    let mut jobs = binaries::build(&args.filters)?;
-    if args.select(IMAGE_TEST) {
-        images::write_debug()?;
+    let selection = Selection { filters: &args.filters, is_full: args.full, kernel: args.kernel };
+    let is_root = rustix::process::geteuid().is_root();
+    let needs = selection.needs(is_root);
+    let limits = setup::limits(&extras_of(&needs))?;
+    for advice in &limits.advice {
+        println!("test: {advice}");
     }
-    if args.select(PACKAGE_TEST) && process::query(Command::new("dpkg-deb").arg("--version")).is_some() {
-        package::write_debug()?;
-    }
-    jobs.push(doc_tests(&args.filters));
-    for job in &mut jobs {
-        job.command.env(skip_log::VARIABLE, skip_log.path());
-    }
-    let results = jobs::run(jobs);
-    let mut run = Run { counts: results.counts, problems: results.problems, in_ci, ..Run::default() };
-    match skip_log.read()? {
-        Ok(skips) => run.skips = skips,
-        Err(unreadable) => run.problems.push(unreadable.to_string()),
+    let mut run = Run::default();
+    if limits.lacks_build_tools {
+        println!(
+            "test: without these tools, only the tests of the pure crates run: {}",
+            PURE_CRATES.join(", ")
+        );
+        run.notes.push(
+            "only the pure crates were tested, because tools of the build are missing: see the first lines"
+                .to_owned(),
+        );
+        if args.kernel.is_some() || env::var_os("CI").is_some_and(|value| value == "true") {
+            run.problems.push("the other tests cannot be built".to_owned());
+        }
+        run_libtest(args.cargo_test(PURE_CRATES.iter().flat_map(|name| ["--package", name])), &mut run)?;
+    } else {
+        if !is_root && args.kernel.is_none() {
+            println!(
+                "test: without root, tests with network namespaces or eBPF are skipped; \
+                 `cargo xtask test --kernel 6.12 FILTER` runs them in a virtual machine"
+            );
+        }
+        prepare(&needs)?;
+        run_nextest(args, selection, &mut run)?;
+        if args.filters.is_empty() && args.kernel.is_none() {
+            run_libtest(args.cargo_test(["--workspace", "--doc"]), &mut run)?;
+        }
+        run.notes.extend(selection.left_to_full());
     }
 
     let verdict = run.verdict();
@@ -73,15 +124,108 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(if verdict.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-impl Args {
-    fn select(&self, test: &str) -> bool {
-        self.filters.is_empty() || self.filters.iter().any(|filter| test.contains(filter))
-    }
+/// What setup installs for all tests of the gate, or for those of `--full`.
+pub(crate) fn extras(is_full: bool) -> Vec<Extra> {
+    extras_of(&Selection { is_full, ..Selection::default() }.needs(true))
 }
 
-/// Rustdoc builds and runs these tests, so they have no binaries.
-fn doc_tests(filters: &[String]) -> Job {
-    let mut command = cargo::cargo();
-    command.args(["test", "--workspace", "--doc", "--no-fail-fast", "--"]).args(filters);
-    Job { name: "documentation".to_owned(), command, runs_alone: false }
+fn extras_of(needs: &[Need]) -> Vec<Extra> {
+    needs.iter().filter_map(|need| if let Need::Setup(extra) = need { Some(*extra) } else { None }).collect()
+}
+
+fn prepare(needs: &[Need]) -> anyhow::Result<()> {
+    setup::install_or_warn(&extras_of(needs));
+    // nextest would build the programs, too. But the image and the package need them before.
+    let mut build = cargo::cargo();
+    let status = build.args(["build", "--workspace", "--tests"]).status().context("cannot run cargo")?;
+    anyhow::ensure!(status.success(), "`{}` failed", process::describe(&build));
+    if needs.contains(&Need::Image) {
+        images::write_debug()?;
+    }
+    if needs.contains(&Need::Package) && process::query(Command::new("dpkg-deb").arg("--version")).is_some() {
+        package::write_debug()?;
+    }
+    Ok(())
+}
+
+fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::Result<()> {
+    let program =
+        setup::nextest(&Cache::open()?).context("there is no cargo-nextest: run `cargo xtask setup`")?;
+    let profile = match (args.kernel, args.full) {
+        (Some(_), _) => "guest",
+        (None, true) => "full",
+        (None, false) => "default",
+    };
+    let mut nextest = cargo::with_cargo_environment(&program);
+    nextest.args(["nextest", "run", "--workspace", "--tests", "--cargo-quiet", "--profile", profile]);
+    // `#[ignore]` must not skip a test unnoticed. The verdict reports a run without tests.
+    nextest.args(["--run-ignored=all", "--no-tests=pass", "--filterset", &selection.filterset()]);
+    if env::var_os("NEXTEST_TEST_THREADS").is_none() {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        nextest.arg(format!("--test-threads={}", SLOTS_PER_PROCESSOR * processors));
+    }
+    if args.show_output {
+        nextest.args(["--status-level=pass", "--success-output=immediate"]);
+    }
+    if let Some(linux) = args.kernel {
+        let runner =
+            serde_json::json!([workspace::target_dir().join("debug").join(lab::GUEST), linux.series]);
+        nextest.arg("--config").arg(format!("target.x86_64-unknown-linux-gnu.runner={runner}"));
+    }
+    let skip_log = SkipLog::create()?;
+    args.set_variables(&mut nextest).env(skip_log::VARIABLE, skip_log.path());
+    let report = workspace::root().join("target/nextest").join(profile).join("junit.xml");
+    // That of an earlier run must not stand for this one.
+    let _ = fs::remove_file(&report);
+    let status = nextest.stdin(Stdio::null()).status().context("cannot start cargo-nextest")?;
+
+    let report = fs::read_to_string(&report).unwrap_or_default();
+    let counts = counts::parse_junit(&report).unwrap_or_default();
+    run.counts = run.counts + counts;
+    if !status.success() && counts.failed == 0 {
+        run.problems.push(format!("cargo-nextest failed ({status})"));
+    }
+    if status.success() {
+        let unknown =
+            selection.listed_tests().filter(|test| !report.contains(&format!("<testcase name=\"{test}\"")));
+        run.problems
+            .extend(unknown.map(|test| format!("there is no test {test}: correct xtask/src/test/parts.rs")));
+    }
+    match skip_log.read()? {
+        Ok(skips) => run.skips = skips,
+        Err(unreadable) => run.problems.push(unreadable.to_string()),
+    }
+    Ok(())
+}
+
+/// Runs `cargo test`, for doc tests, which nextest cannot run, and on machines without the tools of the build.
+fn run_libtest(mut cargo: Command, run: &mut Run) -> anyhow::Result<()> {
+    let shown = process::describe(&cargo);
+    let mut child = cargo.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("cannot run cargo")?;
+    let lines =
+        BufReader::new(child.stdout.take().context("the output is a pipe")?).lines().map_while(Result::ok);
+    let output: Vec<String> = lines.inspect(|line| println!("{line}")).collect();
+    let counts = counts::parse_libtest(&output.join("\n")).unwrap_or_default();
+    run.counts = run.counts + counts;
+    let status = child.wait()?;
+    if !status.success() && counts.failed == 0 {
+        run.problems.push(format!("`{shown}` failed ({status})"));
+    }
+    Ok(())
+}
+
+impl Args {
+    fn cargo_test<'a>(&self, targets: impl IntoIterator<Item = &'a str>) -> Command {
+        let mut command = cargo::cargo();
+        command.args(["test", "--no-fail-fast"]).args(targets).args(["--", "--quiet"]).args(&self.filters);
+        self.set_variables(&mut command);
+        command
+    }
+
+    fn set_variables<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+        if env::var_os(PROPTEST_SEED).is_none() {
+            command.env(PROPTEST_SEED, "1");
+        }
+        command.envs(self.full.then_some(("LANDBRIDGE_TEST_FULL", "1")))
+    }
 }

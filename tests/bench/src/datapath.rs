@@ -142,8 +142,7 @@ impl Args {
 fn packet_filters() -> Result<String> {
     let version = |program: &str| {
         let output = Command::new(program).arg("--version").output();
-        let output =
-            output.with_context(|| format!("cannot run {program}: run `cargo xtask setup --peers`"))?;
+        let output = output.with_context(|| format!("cannot run {program}: run `cargo xtask setup`"))?;
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let versions: Result<Vec<String>> =

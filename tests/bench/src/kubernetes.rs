@@ -152,7 +152,7 @@ fn figures(kubernetes: &KubernetesPrograms, network: PodNetwork, size: Size) -> 
 
 fn version(kubernetes: &KubernetesPrograms) -> Result<String> {
     let output = Command::new(kubernetes.kube_proxy()).arg("--version").output();
-    let output = output.context("cannot run kube-proxy: run `cargo xtask setup`")?;
+    let output = output.context("cannot run kube-proxy: run `cargo xtask setup --full`")?;
     ensure!(output.status.success(), "kube-proxy --version failed: {output:?}");
     let version = String::from_utf8_lossy(&output.stdout);
     Ok(version.trim().trim_start_matches("Kubernetes v").to_owned())

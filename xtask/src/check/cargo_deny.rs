@@ -50,9 +50,9 @@ fn program() -> anyhow::Result<PathBuf> {
     let tool = CargoTool {
         name: "cargo-deny",
         version: VERSION,
-        // An optimised build takes three times as long, and the program only runs for a second.
-        arguments: vec!["--debug".into()],
-        variables: vec![("CARGO_PROFILE_DEV_DEBUG", "0".into())],
+        arguments: Vec::new(),
+        variables: Vec::new(),
+        minutes: 2,
     };
     tool.install(&cache.lock()?)
 }

@@ -1,6 +1,7 @@
 //! Runs apt-get, also with private package lists to download packages of newer releases.
 
 use std::{
+    ffi::OsStr,
     fs,
     path::{Path, PathBuf},
     process::Command,
@@ -62,50 +63,65 @@ pub(crate) fn download(name: &str, folder: &Path) -> anyhow::Result<Vec<PathBuf>
     downloaded(folder)
 }
 
-/// Downloads packages of another release. Checks signatures as usual.
-///
-/// Uses its own package lists in `folder`, so that those of the system do not change.
-pub(crate) fn download_from(
-    mirror: &Mirror,
-    suite: &str,
-    names: &[&str],
-    folder: &Path,
-) -> anyhow::Result<Vec<PathBuf>> {
-    let context = || format!("cannot prepare {}", folder.display());
-    for subfolder in ["lists/partial", "archives/partial", "package"] {
-        fs::create_dir_all(folder.join(subfolder)).with_context(context)?;
-    }
-    let options =
-        mirror.signed_by.as_ref().map(|keyring| format!("[signed-by={keyring}] ")).unwrap_or_default();
-    let source = format!("deb {options}{} {suite} main\n", mirror.uri);
-    fs::write(folder.join("sources.list"), source).with_context(context)?;
+/// A Debian release with its own package lists, so that those of the system do not change. Signatures are checked as usual.
+pub(crate) struct Release {
+    folder: PathBuf,
+}
 
-    let in_folder = |option: &str, file: &str| format!("{option}={}", folder.join(file).display());
-    let options = [
-        in_folder("Dir::Etc::sourcelist", "sources.list"),
-        in_folder("Dir::State::lists", "lists"),
-        in_folder("Dir::Cache", ""),
-        "Dir::Etc::sourceparts=/dev/null".to_owned(),
-        // The system's pinning could hide other releases.
-        "Dir::Etc::preferences=/dev/null".to_owned(),
-        "Dir::Etc::preferencesparts=/dev/null".to_owned(),
-        // Only the list of packages is needed.
-        "Acquire::Languages=none".to_owned(),
-        "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false".to_owned(),
-        "Acquire::IndexTargets::deb::Contents-deb::DefaultEnabled=false".to_owned(),
-        // Fail if the mirror cannot be reached, instead of using old lists.
-        "APT::Update::Error-Mode=any".to_owned(),
-        "APT::Sandbox::User=root".to_owned(),
-    ];
-    let private = || {
-        let mut command = apt_get();
-        command.args(options.iter().flat_map(|option| ["-o", option]));
-        command
-    };
-    process::run_quietly(private().arg("update"))?;
-    let package = folder.join("package");
-    process::run_quietly(private().arg("download").args(names).current_dir(&package))?;
-    downloaded(&package)
+impl Release {
+    /// Downloads the package lists of `suite` into `folder`.
+    pub(crate) fn open(mirror: &Mirror, suite: &str, folder: &Path) -> anyhow::Result<Self> {
+        let context = || format!("cannot prepare {}", folder.display());
+        for subfolder in ["lists/partial", "archives/partial", "package"] {
+            fs::create_dir_all(folder.join(subfolder)).with_context(context)?;
+        }
+        let options =
+            mirror.signed_by.as_ref().map(|keyring| format!("[signed-by={keyring}] ")).unwrap_or_default();
+        let source = format!("deb {options}{} {suite} main\n", mirror.uri);
+        fs::write(folder.join("sources.list"), source).with_context(context)?;
+        let release = Self { folder: folder.to_owned() };
+        process::run_quietly(apt_get().args(release.options()).arg("update"))?;
+        Ok(release)
+    }
+
+    /// Returns the names of all packages that start with `prefix`.
+    pub(crate) fn package_names(&self, prefix: &str) -> anyhow::Result<Vec<String>> {
+        let names =
+            process::run_quietly(Command::new("apt-cache").args(self.options()).args(["pkgnames", prefix]))?;
+        Ok(names.lines().map(str::to_owned).collect())
+    }
+
+    /// Downloads packages without installing them, and returns their files.
+    pub(crate) fn download(&self, names: &[impl AsRef<OsStr>]) -> anyhow::Result<Vec<PathBuf>> {
+        let package = self.folder.join("package");
+        process::run_quietly(
+            apt_get().args(self.options()).arg("download").args(names).current_dir(&package),
+        )?;
+        downloaded(&package)
+    }
+
+    fn options(&self) -> impl Iterator<Item = String> {
+        let in_folder = |option: &str, file: &str| format!("{option}={}", self.folder.join(file).display());
+        let options = [
+            in_folder("Dir::Etc::sourcelist", "sources.list"),
+            in_folder("Dir::State::lists", "lists"),
+            in_folder("Dir::Cache", ""),
+            "Dir::Etc::sourceparts=/dev/null".to_owned(),
+            // The system's own packages do not belong to this release.
+            "Dir::State::status=/dev/null".to_owned(),
+            // The system's pinning could hide other releases.
+            "Dir::Etc::preferences=/dev/null".to_owned(),
+            "Dir::Etc::preferencesparts=/dev/null".to_owned(),
+            // Only the list of packages is needed.
+            "Acquire::Languages=none".to_owned(),
+            "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false".to_owned(),
+            "Acquire::IndexTargets::deb::Contents-deb::DefaultEnabled=false".to_owned(),
+            // Fail if the mirror cannot be reached, instead of using old lists.
+            "APT::Update::Error-Mode=any".to_owned(),
+            "APT::Sandbox::User=root".to_owned(),
+        ];
+        options.into_iter().flat_map(|option| ["-o".to_owned(), option])
+    }
 }
 
 pub(crate) fn unpack(package: &Path, folder: &Path) -> anyhow::Result<()> {

@@ -38,7 +38,9 @@ pub(crate) fn unpack_newer(mirror: &Mirror, locked: &LockedCache<'_>) -> anyhow:
     for suite in NEWER_SUITES {
         let staging = locked.staging(&format!("etcd-{suite}"))?;
         let names = [packages::ETCD_SERVER, packages::ETCD_CLIENT];
-        let unpacked = apt::download_from(mirror, suite, &names, staging.path()).and_then(|packages| {
+        let packages =
+            apt::Release::open(mirror, suite, staging.path()).and_then(|release| release.download(&names));
+        let unpacked = packages.and_then(|packages| {
             let version = upstream_version(&packages)?;
             if version < OLDEST_WANTED {
                 bail!("it has etcd {version}");

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::PathBuf};
 
-use super::{apt_sources::Mirror, disk::Disk, distro::Distro, etcd_version::EtcdVersion};
+use super::{Extra, apt_sources::Mirror, disk::Disk, distro::Distro, etcd_version::EtcdVersion};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Facts {
@@ -22,26 +22,12 @@ pub(crate) struct Facts {
     pub(crate) etcds: BTreeSet<EtcdVersion>,
     /// Versions of etcdctl in the cache.
     pub(crate) etcdctls: BTreeSet<EtcdVersion>,
-    /// The programs of `tests/kubernetes` in the cache.
-    pub(crate) kubernetes: GoPrograms,
-    /// Kubernetes' own tests in the cache.
-    pub(crate) kubernetes_tests: GoPrograms,
-    /// The programs of `tests/hubble` in the cache.
-    pub(crate) hubble: GoPrograms,
-    /// The program of `tests/prometheus` in the cache.
-    pub(crate) prometheus: GoPrograms,
+    /// The wanted extras that need nothing but their packages.
+    pub(crate) present: Vec<Extra>,
+    /// A Go that can build the modules in `tests`.
+    pub(crate) go: Option<PathBuf>,
     pub(crate) mirror: Option<Mirror>,
     pub(crate) disks: Vec<Disk>,
-}
-
-/// Programs that are built from Go modules.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum GoPrograms {
-    Built,
-    /// They have to be built, if there is a Go for it.
-    Missing {
-        go: Option<PathBuf>,
-    },
 }
 
 /// A rustc with the sources of the standard library in its sysroot.

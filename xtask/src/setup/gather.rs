@@ -11,41 +11,37 @@ use std::{
 use anyhow::Context;
 
 use super::{
+    Extra,
     apt_sources::{self, Mirror},
     disk::{Disk, Place},
     distro::Distro,
     etcd_version::EtcdVersion,
-    facts::{Facts, GoPrograms, KernelRustc, Offered},
-    go_module::{HUBBLE, PROMETHEUS},
-    kubernetes, kubernetes_tests, packages, tools,
+    facts::{Facts, KernelRustc, Offered},
+    kubernetes, packages, tools,
 };
 use crate::{cache::Cache, process, workspace};
 
 /// Collects all facts except the offered packages, because that takes long.
-pub(crate) fn gather(cache: &Cache) -> anyhow::Result<Facts> {
+pub(crate) fn gather(cache: &Cache, extras: &[Extra]) -> anyhow::Result<Facts> {
     let distro = Distro::parse(&fs::read_to_string("/etc/os-release").unwrap_or_default());
     let mirror = match &distro {
         Distro::Debian { codename } => find_mirror(Path::new("/etc/apt"), codename),
         Distro::DebianLike { .. } | Distro::Other { .. } => None,
     };
-    let go_programs = |is_built| {
-        if is_built { GoPrograms::Built } else { GoPrograms::Missing { go: go() } }
-    };
+    let present: Vec<Extra> = extras.iter().copied().filter(|extra| extra.is_present(cache)).collect();
     let has_apt = !matches!(distro, Distro::Other { .. });
     Ok(Facts {
         is_root: rustix::process::geteuid().is_root(),
-        installed: if has_apt { installed_packages() } else { BTreeSet::new() },
+        installed: if has_apt { installed_packages(extras) } else { BTreeSet::new() },
         offered: Offered::Unknown,
-        commands: if has_apt { BTreeSet::new() } else { commands() },
+        commands: if has_apt { BTreeSet::new() } else { commands(extras) },
         rustc: kernel_rustc(),
         has_rustup: on_path("rustup").next().is_some(),
         has_bpf_linker: has_bpf_linker(cache),
         etcds: etcds(cache, "etcd"),
         etcdctls: etcds(cache, "etcdctl"),
-        kubernetes: go_programs(kubernetes::is_built(cache)),
-        kubernetes_tests: go_programs(kubernetes_tests::is_built(cache)),
-        hubble: go_programs(HUBBLE.is_built(cache)),
-        prometheus: go_programs(PROMETHEUS.is_built(cache)),
+        go: (present != extras).then(go).flatten(),
+        present,
         mirror,
         disks: disks(cache)?,
         distro,
@@ -58,18 +54,18 @@ pub(crate) fn go() -> Option<PathBuf> {
 }
 
 /// Reads which packages apt can install, from the present package lists.
-pub(crate) fn offered_packages(installed: &BTreeSet<String>) -> Offered {
-    let output =
-        process::query(Command::new("apt-cache").arg("policy").args(packages::all())).unwrap_or_default();
+pub(crate) fn offered_packages(installed: &BTreeSet<String>, extras: &[Extra]) -> Offered {
+    let output = process::query(Command::new("apt-cache").arg("policy").args(packages::all(extras)))
+        .unwrap_or_default();
     let offered = parse_policy(&output);
     // Installed packages are always listed. If there are no others, the package lists are empty.
     if offered.is_subset(installed) { Offered::Unknown } else { Offered::Known(offered) }
 }
 
-fn installed_packages() -> BTreeSet<String> {
+fn installed_packages(extras: &[Extra]) -> BTreeSet<String> {
     // The exit code is 1 if a package is unknown, but the output has all others.
     let mut query = Command::new("dpkg-query");
-    query.args(["--show", "--showformat", "${Package} ${db:Status-Status}\n"]).args(packages::all());
+    query.args(["--show", "--showformat", "${Package} ${db:Status-Status}\n"]).args(packages::all(extras));
     let output = query.output().map(|output| output.stdout).unwrap_or_default();
     let mut installed = parse_installed(&String::from_utf8_lossy(&output));
     if ["node", "npm"].into_iter().all(|program| on_path(program).next().is_some()) {
@@ -96,13 +92,11 @@ fn parse_policy(output: &str) -> BTreeSet<String> {
     offered
 }
 
-fn commands() -> BTreeSet<String> {
-    let known = packages::COMMANDS.iter().chain(&packages::KUBERNETES_COMMANDS);
-    let known = known.chain(&packages::KUBERNETES_TEST_COMMANDS).chain(&packages::PEER_COMMANDS);
-    known.filter(|name| on_path(name).next().is_some()).map(|name| (*name).to_owned()).collect()
+fn commands(extras: &[Extra]) -> BTreeSet<String> {
+    packages::commands(extras).filter(|name| on_path(name).next().is_some()).map(str::to_owned).collect()
 }
 
-fn on_path(name: &str) -> impl Iterator<Item = PathBuf> {
+pub(super) fn on_path(name: &str) -> impl Iterator<Item = PathBuf> {
     let folders: Vec<PathBuf> = env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect();
     let name = name.to_owned();
     folders.into_iter().map(move |folder| folder.join(&name)).filter(|path| path.is_file())

@@ -1,4 +1,4 @@
-//! Builds programs of other projects from the Go modules in `tests/etcd`, `tests/hubble` and `tests/prometheus`.
+//! Builds programs of other projects from the Go modules in `tests`.
 
 use std::{
     fs,
@@ -57,6 +57,9 @@ pub(crate) const PROMETHEUS: GoModule = GoModule {
     packages: &["github.com/prometheus/prometheus/cmd/prometheus"],
     minutes: 3,
 };
+
+pub(crate) const HELM: GoModule =
+    GoModule { folder: "helm", name: "Helm", tags: "", packages: &["helm.sh/helm/v4/cmd/helm"], minutes: 3 };
 
 impl GoModule {
     /// Whether the cache has the programs of the module in this source tree.

@@ -1,5 +1,9 @@
 //! The Debian and Ubuntu packages that setup installs.
 
+use std::collections::BTreeSet;
+
+use super::Extra;
+
 /// A current Rust with library sources. Debian maintains it for web browsers.
 pub(crate) const RUST: [&str; 3] = ["rustc-web", "cargo-web", "rust-web-src"];
 
@@ -19,15 +23,6 @@ pub(crate) const NODE: [&str; 2] = ["nodejs", "npm"];
 /// Programs that tests run.
 pub(crate) const TEST: [&str; 6] = ["ethtool", "iproute2", "iputils-ping", "procps", "tcpdump", ETCD_CLIENT];
 
-/// For tests with real programs: a runtime for containers, the content of their image, and a browser.
-pub(crate) const KUBERNETES: [&str; 3] = ["runc", "busybox-static", "chromium"];
-
-/// For the images of Kubernetes' own tests, which run these programs in pods.
-pub(crate) const KUBERNETES_TESTS: [&str; 3] = ["bind9-dnsutils", "curl", "netcat-openbsd"];
-
-/// Software for comparisons in benchmarks, besides etcd.
-pub(crate) const PEERS: [&str; 2] = ["iptables", "nftables"];
-
 /// The package with etcdctl. The version of the distribution is installed, a newer one is unpacked into the
 /// cache.
 pub(crate) const ETCD_CLIENT: &str = "etcd-client";
@@ -43,22 +38,26 @@ pub(crate) fn llvm_dev(major: u32) -> String {
     format!("llvm-{major}-dev")
 }
 
-/// All packages in this file.
-pub(crate) fn all() -> Vec<String> {
-    let fixed = RUST.iter().chain(&LLVM_LIBRARIES).chain(&BUILD).chain(&TEST).chain(&KUBERNETES);
-    let fixed = fixed.chain(&KUBERNETES_TESTS).chain(&PEERS).chain(&[ETCD_SERVER]);
-    fixed.map(|name| (*name).to_owned()).chain(LLVM_MAJORS.map(llvm_dev)).collect()
+/// All packages in this file, and those of `extras`.
+pub(crate) fn all(extras: &[Extra]) -> Vec<String> {
+    let fixed = RUST.iter().chain(&LLVM_LIBRARIES).chain(&BUILD).chain(&TEST).chain(&[ETCD_SERVER]).copied();
+    let of_extras = of_extras(extras).map(|(package, _)| package);
+    fixed.chain(of_extras).map(str::to_owned).chain(LLVM_MAJORS.map(llvm_dev)).collect()
+}
+
+/// The packages of `extras` with their commands, each once.
+pub(crate) fn of_extras(extras: &[Extra]) -> impl Iterator<Item = (&'static str, &'static str)> {
+    extras.iter().flat_map(|extra| extra.packages()).copied().collect::<BTreeSet<_>>().into_iter()
+}
+
+/// [`COMMANDS`], and those of `extras`.
+pub(crate) fn commands(extras: &[Extra]) -> impl Iterator<Item = &'static str> {
+    COMMANDS.into_iter().chain(of_extras(extras).map(|(_, command)| command))
 }
 
 /// The commands in [`BUILD`] and [`TEST`], for distributions without apt.
 pub(crate) const COMMANDS: [&str; 10] =
     ["cc", "protoc", "node", "npm", "ethtool", "ip", "ping", "pgrep", "tcpdump", "etcdctl"];
 
-/// The commands in [`KUBERNETES`], for distributions without apt. Busybox has to be a static binary.
-pub(crate) const KUBERNETES_COMMANDS: [&str; 3] = ["runc", "busybox", "chromium"];
-
-/// The commands in [`KUBERNETES_TESTS`], for distributions without apt.
-pub(crate) const KUBERNETES_TEST_COMMANDS: [&str; 3] = ["dig", "curl", "nc"];
-
-/// The commands for `--peers`, for distributions without apt.
-pub(crate) const PEER_COMMANDS: [&str; 3] = ["iptables", "nft", "etcd"];
+/// Those of [`COMMANDS`] without which the build fails.
+pub(crate) const BUILD_COMMANDS: [&str; 2] = ["cc", "protoc"];

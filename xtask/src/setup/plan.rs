@@ -3,14 +3,16 @@
 use std::{fmt, path::PathBuf};
 
 use super::{
+    Extra,
     apt_sources::Mirror,
     disk::{Need, Place},
     distro::Distro,
     etcd_version::{EtcdVersion, OLDEST_WANTED},
-    facts::{Facts, GoPrograms, Offered},
-    go_module::{GoModule, HUBBLE, PROMETHEUS},
+    facts::{Facts, Offered},
+    go_module::GoModule,
+    linux::Linux,
     packages,
-    tools::BPF_LINKER_VERSION,
+    tools::{BPF_LINKER_VERSION, NEXTEST_VERSION},
 };
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -21,17 +23,8 @@ pub(crate) struct Plan {
     pub(crate) by_hand: Vec<String>,
     /// Missing things that are not an error.
     pub(crate) notes: Vec<String>,
-}
-
-/// What to install besides the tools for builds and for most tests.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Extras {
-    /// Software for benchmarks.
-    pub(crate) peers: bool,
-    /// Kubernetes, Hubble's clients and Prometheus, for tests with the real programs.
-    pub(crate) kubernetes: bool,
-    /// Kubernetes' own tests of its network.
-    pub(crate) kubernetes_tests: bool,
+    /// Whether the steps leave out a tool of the build, so that only the pure crates can be built.
+    pub(crate) lacks_build_tools: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,6 +37,8 @@ pub(crate) enum Step {
     InstallBpfLinker {
         llvm_major: u32,
     },
+    InstallNextest,
+    UnpackLinux(Linux, Mirror),
     /// Also containerd and CoreDNS, from source.
     BuildKubernetes {
         go: PathBuf,
@@ -88,6 +83,8 @@ impl Step {
             }
             Self::InstallRustNightly => (Place::Rustup, 1000),
             Self::InstallBpfLinker { .. } => (Place::Cache, 500),
+            Self::InstallNextest => (Place::Cache, 1500),
+            Self::UnpackLinux(..) => (Place::Cache, 700),
             // With the build cache of Go.
             Self::BuildKubernetes { .. } => (Place::Cache, 6000),
             Self::BuildKubernetesTests { .. } => (Place::Cache, 1000),
@@ -108,6 +105,10 @@ impl fmt::Display for Step {
             Self::InstallBpfLinker { llvm_major } => {
                 write!(f, "build bpf-linker {BPF_LINKER_VERSION} with LLVM {llvm_major} (cargo install)")
             }
+            Self::InstallNextest => {
+                write!(f, "install cargo-nextest {NEXTEST_VERSION} (conda-forge, or cargo install)")
+            }
+            Self::UnpackLinux(linux, _) => write!(f, "unpack Debian's Linux {} into the cache", linux.series),
             Self::BuildKubernetes { .. } => {
                 f.write_str("build Kubernetes, containerd and CoreDNS (go build)")
             }
@@ -127,51 +128,62 @@ impl fmt::Display for Step {
 }
 
 /// Plans the steps for a machine.
-pub(crate) fn plan(facts: &Facts, extras: Extras) -> Plan {
+pub(crate) fn plan(facts: &Facts, extras: &[Extra]) -> Plan {
     let mut plan = match &facts.distro {
         Distro::Other { name } => plan_without_apt(facts, name, extras),
         Distro::Debian { .. } | Distro::DebianLike { .. } => plan_with_apt(facts, extras),
     };
-    if let GoPrograms::Missing { go } = &facts.kubernetes
-        && extras.kubernetes
-    {
-        match go {
-            Some(go) => plan.steps.push(Step::BuildKubernetes { go: go.clone() }),
-            None => plan.notes.push(
-                "there is no Go 1.21 or newer to build Kubernetes, Hubble and Prometheus: tests that need them will be skipped; install Go \
-                 (https://go.dev/dl), then run `cargo xtask setup` again"
-                    .to_owned(),
-            ),
-        }
-    }
-    if let GoPrograms::Missing { go: Some(go) } = &facts.kubernetes_tests
-        && extras.kubernetes_tests
-    {
-        plan.steps.push(Step::BuildKubernetesTests { go: go.clone() });
-    }
-    for (of, programs) in [(&HUBBLE, &facts.hubble), (&PROMETHEUS, &facts.prometheus)] {
-        if let GoPrograms::Missing { go: Some(go) } = programs
-            && extras.kubernetes
-        {
-            plan.steps.push(Step::BuildPrograms { of, go: go.clone() });
+    for extra in extras.iter().filter(|extra| !facts.present.contains(extra)) {
+        match step_for(*extra, facts) {
+            Ok(step) => plan.steps.extend(step),
+            Err(note) if plan.notes.iter().any(|known| known == note) => {}
+            Err(note) => plan.notes.push(note.to_owned()),
         }
     }
     plan
 }
 
-fn plan_with_apt(facts: &Facts, extras: Extras) -> Plan {
+/// Returns the step that puts an extra into the cache, or a note that says why there is none.
+fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
+    let go = facts.go.clone().ok_or(
+        "there is no Go 1.21 or newer to build Kubernetes, Hubble, Prometheus and Helm: tests that need them will be skipped; \
+         install Go (https://go.dev/dl), then run the command again",
+    );
+    Ok(Some(match extra {
+        Extra::Browser => return Ok(None),
+        Extra::Tests => Step::InstallNextest,
+        Extra::Guest(linux) => {
+            let mirror = facts.mirror.clone().ok_or(
+                "the package sources have no Debian mirror to get other kernels from: tests in virtual machines will be skipped",
+            )?;
+            if !facts.is_root && !facts.installed.contains("kmod") {
+                return Err("other kernels are unpacked once the package kmod is installed");
+            }
+            Step::UnpackLinux(linux, mirror)
+        }
+        Extra::Kubernetes => Step::BuildKubernetes { go: go? },
+        Extra::KubernetesTests => Step::BuildKubernetesTests { go: go? },
+        Extra::Programs(of) => Step::BuildPrograms { of, go: go? },
+    }))
+}
+
+fn plan_with_apt(facts: &Facts, extras: &[Extra]) -> Plan {
     let mut plan = Plan::default();
     let kernel_build = plan_kernel_build(facts);
-    let peers = if extras.peers { packages::PEERS.as_slice() } else { &[] };
-    let kubernetes = if extras.kubernetes { packages::KUBERNETES.as_slice() } else { &[] };
-    let tests = if extras.kubernetes_tests { packages::KUBERNETES_TESTS.as_slice() } else { &[] };
-    let fixed = [&packages::BUILD, packages::TEST.as_slice(), kubernetes, tests, peers].into_iter().flatten();
-    let fixed = fixed.map(|name| (*name).to_owned());
+    let of_extras = packages::of_extras(extras).map(|(package, _)| package);
+    let fixed = packages::BUILD.into_iter().chain(packages::TEST).chain(of_extras).map(str::to_owned);
     let missing =
         kernel_build.packages.iter().cloned().chain(fixed).filter(|name| !facts.installed.contains(name));
     let (missing, not_offered): (Vec<_>, Vec<_>) = missing.partition(|name| facts.offers(name));
     let waits_for_packages =
         !facts.is_root && kernel_build.packages.iter().any(|name| missing.contains(name));
+
+    // Without Node.js, only the page of the map is missing.
+    let is_for_build =
+        |name: &String| packages::BUILD.contains(&name.as_str()) && !packages::NODE.contains(&name.as_str());
+    plan.lacks_build_tools = waits_for_packages
+        || kernel_build.by_hand.is_some()
+        || !facts.is_root && missing.iter().any(is_for_build);
 
     if !not_offered.is_empty() {
         let names = not_offered.join(" ");
@@ -300,13 +312,9 @@ fn plan_etcd(facts: &Facts, plan: &mut Plan) {
 }
 
 /// For distributions without apt. Lists missing things, but plans no steps.
-fn plan_without_apt(facts: &Facts, name: &str, extras: Extras) -> Plan {
-    let peers = if extras.peers { packages::PEER_COMMANDS.as_slice() } else { &[] };
-    let kubernetes = if extras.kubernetes { packages::KUBERNETES_COMMANDS.as_slice() } else { &[] };
-    let tests = if extras.kubernetes_tests { packages::KUBERNETES_TEST_COMMANDS.as_slice() } else { &[] };
-    let commands = packages::COMMANDS.iter().chain(kubernetes).chain(tests).chain(peers);
-    let mut missing: Vec<String> = commands
-        .filter(|command| !facts.commands.contains(**command))
+fn plan_without_apt(facts: &Facts, name: &str, extras: &[Extra]) -> Plan {
+    let mut missing: Vec<String> = packages::commands(extras)
+        .filter(|command| !facts.commands.contains(*command))
         .map(|command| format!("`{command}`"))
         .collect();
     if facts.rustc.is_none() {
@@ -322,7 +330,9 @@ fn plan_without_apt(facts: &Facts, name: &str, extras: Extras) -> Plan {
              bpf-linker@{BPF_LINKER_VERSION} --no-default-features --features llvm-{llvm}`)"
         ));
     }
-    let mut plan = Plan::default();
+    let has_commands = packages::BUILD_COMMANDS.iter().all(|command| facts.commands.contains(*command));
+    let lacks_build_tools = !has_commands || facts.rustc.is_none() || !facts.has_bpf_linker;
+    let mut plan = Plan { lacks_build_tools, ..Plan::default() };
     if !missing.is_empty() {
         plan.by_hand.push(format!(
             "setup cannot install packages on {name}: install {}, then run `cargo xtask setup` again",

@@ -1,8 +1,17 @@
 //! The pinned tools that setup builds.
 
-use std::{env, process::Command};
+use std::{
+    env,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
-use crate::{cargo_tool::CargoTool, process};
+use super::gather::on_path;
+use crate::{
+    cache::{Cache, LockedCache, TOOLS_BIN},
+    cargo_tool::CargoTool,
+    process,
+};
 
 /// All patch releases of a minor version have the same arguments and write the same BTF.
 pub(crate) const BPF_LINKER_VERSION: &str = "0.13.0";
@@ -17,11 +26,63 @@ pub(crate) fn bpf_linker(llvm_major: u32) -> CargoTool {
         version: BPF_LINKER_VERSION,
         arguments: vec!["--no-default-features".into(), "--features".into(), format!("llvm-{llvm_major}")],
         variables: vec![("LLVM_PREFIX", prefix), ("PATH", path)],
+        minutes: 1,
     }
 }
 
+/// The oldest version that `.config/nextest.toml` accepts.
+pub(crate) const NEXTEST_VERSION: &str = "0.9.132";
+const NEXTEST: &str = "cargo-nextest";
+
+/// Finds a cargo-nextest that is new enough, in the cache or in the PATH.
+pub(crate) fn nextest(cache: &Cache) -> Option<PathBuf> {
+    std::iter::once(cache.tools_bin().join(NEXTEST))
+        .chain(on_path(NEXTEST))
+        .find(|program| is_nextest(program))
+}
+
+fn is_nextest(program: &Path) -> bool {
+    process::query(Command::new(program).arg("--version")).is_some_and(|output| is_new_nextest(&output))
+}
+
+fn is_new_nextest(output: &str) -> bool {
+    let numbers =
+        |version: &str| -> Vec<u32> { version.split('.').filter_map(|number| number.parse().ok()).collect() };
+    output.split_whitespace().nth(1).is_some_and(|version| numbers(version) >= numbers(NEXTEST_VERSION))
+}
+
+/// Takes cargo-nextest from conda-forge if this machine has a client for it. Otherwise builds it.
+pub(crate) fn install_nextest(locked: &LockedCache<'_>) -> anyhow::Result<()> {
+    if let Some(conda) = ["micromamba", "mamba", "conda"].into_iter().find_map(|name| on_path(name).next()) {
+        let staging = locked.staging("conda")?;
+        let (prefix, package) = (staging.path().join("prefix"), format!("{NEXTEST}={NEXTEST_VERSION}"));
+        let mut create = Command::new(conda);
+        create.args([
+            "create",
+            "--yes",
+            "--override-channels",
+            "--channel",
+            "conda-forge",
+            &package,
+            "--prefix",
+        ]);
+        let program = prefix.join("bin").join(NEXTEST);
+        if process::run_quietly(create.arg(&prefix)).is_ok()
+            && let Ok(place) = locked.publish(&program, &Path::new(TOOLS_BIN).join(NEXTEST))
+            && is_nextest(&place)
+        {
+            println!("setup: installed {NEXTEST} {NEXTEST_VERSION} from conda-forge as {}", place.display());
+            return Ok(());
+        }
+    }
+    let arguments = vec!["--no-default-features".into(), "--features=default-no-update".into()];
+    let tool =
+        CargoTool { name: NEXTEST, version: NEXTEST_VERSION, arguments, variables: Vec::new(), minutes: 3 };
+    tool.install(locked).map(drop)
+}
+
 /// Whether a program is a bpf-linker of the pinned minor version, and starts with its LLVM.
-pub(crate) fn is_bpf_linker(program: &std::path::Path) -> bool {
+pub(crate) fn is_bpf_linker(program: &Path) -> bool {
     process::query(Command::new(program).arg("--version")).is_some_and(|output| has_pinned_version(&output))
 }
 
@@ -34,6 +95,18 @@ fn has_pinned_version(output: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn newer_versions_of_nextest_are_accepted() {
+        assert!(
+            is_new_nextest("cargo-nextest 0.9.132\nrelease: 0.9.132\n")
+                && is_new_nextest("cargo-nextest 0.10.0 (abc)")
+        );
+        assert!(!is_new_nextest("cargo-nextest 0.9.99") && !is_new_nextest(""));
+        let settings =
+            std::fs::read_to_string(crate::workspace::root().join(".config/nextest.toml")).unwrap();
+        assert!(settings.contains(&format!("nextest-version = \"{NEXTEST_VERSION}\"")));
+    }
 
     #[test]
     fn all_patch_releases_of_the_pinned_minor_version_are_accepted() {

@@ -1,4 +1,4 @@
-//! Reads the results of tests from the output of libtest.
+//! Reads the results of tests from the output of libtest, and from the report of nextest.
 
 use std::ops::Add;
 
@@ -40,6 +40,19 @@ fn parse_test_result(result: &str) -> Counts {
     Counts { passed: number(" passed"), failed: number(" failed"), ignored: number(" ignored") }
 }
 
+/// Reads the totals of the report `junit.xml`. `None` if it has none.
+///
+/// ```text
+/// <testsuites name="nextest-run" tests="12" failures="1" errors="0" …>
+/// ```
+pub(crate) fn parse_junit(report: &str) -> Option<Counts> {
+    let (totals, _) = report.split_once("<testsuites ")?.1.split_once('>')?;
+    let number =
+        |name: &str| totals.split_once(&format!(" {name}=\""))?.1.split_once('"')?.0.parse::<usize>().ok();
+    let failed = number("failures")? + number("errors")?;
+    Some(Counts { passed: number("tests")?.checked_sub(failed)?, failed, ignored: 0 })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -50,6 +63,15 @@ mod tests {
             test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 9 filtered out; finished in 0.00s\n\n\
             test result: FAILED. 10 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out; finished in 1.50s\n";
         assert_eq!(parse_libtest(output), Some(Counts { passed: 13, failed: 2, ignored: 1 }));
+    }
+
+    #[test]
+    fn failures_and_errors_of_a_report_count_as_failed() {
+        let report = r#"<?xml version="1.0"?>
+<testsuites name="nextest-run" tests="12" failures="2" errors="1" time="3.5">
+    <testsuite name="xtask" tests="5" disabled="0" errors="0" failures="0">"#;
+        assert_eq!(parse_junit(report), Some(Counts { passed: 9, failed: 3, ignored: 0 }));
+        assert_eq!(parse_junit(""), None);
     }
 
     #[test]

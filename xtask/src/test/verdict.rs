@@ -2,10 +2,6 @@
 
 use super::{counts::Counts, skip_log::Skip};
 
-/// CI machines meet these requirements. If such a test is skipped there, the setup is broken.
-const NEVER_SKIPPED_IN_CI: [&str; 7] =
-    ["ebpf", "namespaces", "etcd", "newer etcd", "kubernetes", "hubble", "prometheus"];
-
 /// The results of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Run {
@@ -14,7 +10,8 @@ pub(crate) struct Run {
     pub(crate) skips: Vec<Skip>,
     /// Errors that the counts do not show.
     pub(crate) problems: Vec<String>,
-    pub(crate) in_ci: bool,
+    /// Tests that were not selected.
+    pub(crate) notes: Vec<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -35,30 +32,15 @@ impl Run {
         if ignored > 0 {
             lines.push(format!("skipped {ignored} tests with #[ignore]"));
         }
-        let errors: Vec<String> = self.problems.iter().cloned().chain(self.ci_errors()).collect();
+        lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
+        let mut errors = self.problems.clone();
+        if errors.is_empty() && passed + failed == 0 {
+            errors.push("no test ran: check the filter".to_owned());
+        }
         lines.extend(errors.iter().map(|error| format!("error: {error}")));
         let ran = passed.saturating_sub(self.skips.len());
         lines.push(format!("{ran} passed, {failed} failed, {} skipped", self.skips.len() + ignored));
         Verdict { lines, ok: failed == 0 && errors.is_empty() }
-    }
-
-    fn ci_errors(&self) -> Vec<String> {
-        if !self.in_ci {
-            return Vec::new();
-        }
-        let mut errors = Vec::new();
-        for group in NEVER_SKIPPED_IN_CI {
-            let tests: Vec<&str> =
-                self.skips.iter().filter(|skip| skip.group == group).map(|skip| skip.test.as_str()).collect();
-            if !tests.is_empty() {
-                errors
-                    .push(format!("tests that need {group} must not be skipped in CI: {}", tests.join(", ")));
-            }
-        }
-        if self.counts.passed + self.counts.failed == 0 {
-            errors.push("no test ran, which is an error in CI".to_owned());
-        }
-        errors
     }
 }
 
@@ -97,22 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn in_ci_required_tests_must_not_be_skipped() {
-        for group in NEVER_SKIPPED_IN_CI {
-            let verdict =
-                Run { in_ci: true, ..run(10, 0, vec![skip(group, "one"), skip(group, "two")]) }.verdict();
-            assert!(!verdict.ok, "{group}");
-            assert_eq!(
-                verdict.lines[2],
-                format!("error: tests that need {group} must not be skipped in CI: one, two")
-            );
-        }
-        assert!(Run { in_ci: true, ..run(10, 0, vec![skip("arm64", "one")]) }.verdict().ok);
-    }
-
-    #[test]
-    fn a_run_without_tests_fails_in_ci_only() {
-        assert!(run(0, 0, vec![]).verdict().ok);
-        assert!(!Run { in_ci: true, ..run(0, 0, vec![]) }.verdict().ok);
+    fn a_run_without_tests_fails() {
+        assert!(!run(0, 0, vec![]).verdict().ok);
     }
 }

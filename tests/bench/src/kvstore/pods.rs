@@ -66,7 +66,7 @@ struct ApiServer {
 impl ApiServer {
     fn start(folder: &Path, store: &str) -> Result<Self> {
         let programs =
-            KubernetesPrograms::find().context("Kubernetes is not built: run `cargo xtask setup`")?;
+            KubernetesPrograms::find().context("Kubernetes is not built: run `cargo xtask setup --full`")?;
         let (key, port) = (rcgen::KeyPair::generate()?, ReservedPort::new()?);
         let mut command = Command::new(programs.kube_apiserver());
         for (flag, content) in [

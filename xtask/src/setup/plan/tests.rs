@@ -1,12 +1,20 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::setup::facts::KernelRustc;
+use crate::setup::{HUBBLE, LINUX_6_1, PROMETHEUS, facts::KernelRustc};
 
 const LINKER_PACKAGES: [&str; 3] = ["llvm-22-dev", "libzstd-dev", "zlib1g-dev"];
 
-const NO_EXTRAS: Extras = Extras { peers: false, kubernetes: false, kubernetes_tests: false };
-const ALL_EXTRAS: Extras = Extras { peers: true, kubernetes: true, kubernetes_tests: true };
+const NO_EXTRAS: &[Extra] = &[];
+const GO_EXTRAS: &[Extra] = &[Extra::Kubernetes, Extra::Programs(&HUBBLE), Extra::Programs(&PROMETHEUS)];
+const ALL_EXTRAS: &[Extra] = &[
+    Extra::Tests,
+    Extra::Guest(LINUX_6_1),
+    Extra::Browser,
+    Extra::Kubernetes,
+    Extra::KubernetesTests,
+    Extra::Programs(&HUBBLE),
+];
 
 fn names(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
@@ -17,7 +25,9 @@ fn offering(offered: &[&str]) -> Offered {
 }
 
 fn everything_but(missing: &[&str]) -> Offered {
-    Offered::Known(packages::all().into_iter().filter(|name| !missing.contains(&name.as_str())).collect())
+    Offered::Known(
+        packages::all(ALL_EXTRAS).into_iter().filter(|name| !missing.contains(&name.as_str())).collect(),
+    )
 }
 
 fn mirror() -> Mirror {
@@ -37,10 +47,8 @@ fn fresh_debian() -> Facts {
         has_bpf_linker: false,
         etcds: BTreeSet::new(),
         etcdctls: BTreeSet::new(),
-        kubernetes: GoPrograms::Missing { go: Some("/usr/local/go/bin/go".into()) },
-        kubernetes_tests: GoPrograms::Missing { go: Some("/usr/local/go/bin/go".into()) },
-        hubble: GoPrograms::Missing { go: Some("/usr/local/go/bin/go".into()) },
-        prometheus: GoPrograms::Missing { go: Some("/usr/local/go/bin/go".into()) },
+        present: Vec::new(),
+        go: Some("/usr/local/go/bin/go".into()),
         mirror: Some(mirror()),
         disks: Vec::new(),
     }
@@ -59,10 +67,11 @@ fn after(mut facts: Facts, plan: &Plan) -> Facts {
             }
             Step::InstallRustNightly => facts.rustc = Some(KernelRustc { llvm_major: Some(22) }),
             Step::InstallBpfLinker { .. } => facts.has_bpf_linker = true,
-            Step::BuildKubernetes { .. } => facts.kubernetes = GoPrograms::Built,
-            Step::BuildKubernetesTests { .. } => facts.kubernetes_tests = GoPrograms::Built,
-            Step::BuildPrograms { of, .. } if *of == &HUBBLE => facts.hubble = GoPrograms::Built,
-            Step::BuildPrograms { .. } => facts.prometheus = GoPrograms::Built,
+            Step::InstallNextest => facts.present.push(Extra::Tests),
+            Step::UnpackLinux(linux, _) => facts.present.push(Extra::Guest(*linux)),
+            Step::BuildKubernetes { .. } => facts.present.push(Extra::Kubernetes),
+            Step::BuildKubernetesTests { .. } => facts.present.push(Extra::KubernetesTests),
+            Step::BuildPrograms { of, .. } => facts.present.push(Extra::Programs(of)),
             Step::UnpackEtcd => drop(facts.etcds.insert(EtcdVersion(3, 4, 23))),
             Step::UnpackNewerEtcd(_) => {
                 facts.etcds.insert(EtcdVersion(3, 5, 16));
@@ -184,7 +193,7 @@ fn without_any_toolchain_there_is_one_error_with_the_next_step() {
 #[test]
 fn without_root_the_command_is_printed_and_the_rest_is_done() {
     let mut facts = Facts { is_root: false, offered: everything_but(&[]), ..fresh_debian() };
-    facts.installed = packages::all().into_iter().filter(|name| name != "tcpdump").collect();
+    facts.installed = packages::all(ALL_EXTRAS).into_iter().filter(|name| name != "tcpdump").collect();
     facts.rustc = Some(KernelRustc { llvm_major: Some(22) });
     let plan = plan(&facts, NO_EXTRAS);
     assert_eq!(plan.steps, [Step::InstallBpfLinker { llvm_major: 22 }, Step::UnpackNewerEtcd(mirror())]);
@@ -237,17 +246,40 @@ fn on_other_distributions_the_error_lists_missing_things() {
 }
 
 #[test]
-fn the_option_peers_adds_packet_filters() {
-    let filters = |peers| {
-        let plan = plan(&fresh_debian(), Extras { peers, ..NO_EXTRAS });
-        plan.steps[1].to_string().contains("iptables nftables")
+fn tests_add_packet_filters_and_nextest_but_no_go_build() {
+    let text = |extras| {
+        plan(&fresh_debian(), extras)
+            .steps
+            .iter()
+            .map(|step| format!("{step}\n"))
+            .collect::<Vec<_>>()
+            .concat()
     };
-    assert!(filters(true) && !filters(false));
+    let (build, tests) = (text(NO_EXTRAS), text(&[Extra::Tests, Extra::Guest(LINUX_6_1)]));
+    for part in ["iptables", "nftables", "qemu-system-x86", "cargo-nextest", "Linux 6.1"] {
+        assert!(tests.contains(part) && !build.contains(part), "{part}: {tests}");
+    }
+    assert!(!tests.contains("go build"), "{tests}");
+}
+
+#[test]
+fn the_plan_says_whether_the_build_can_succeed() {
+    let user = Facts { is_root: false, offered: everything_but(&[]), ..fresh_debian() };
+    let without = |missing: &str| Facts {
+        installed: packages::all(ALL_EXTRAS).into_iter().filter(|name| name != missing).collect(),
+        rustc: Some(KernelRustc { llvm_major: Some(22) }),
+        ..user.clone()
+    };
+    let fedora = Facts { distro: Distro::Other { name: "Fedora".into() }, ..fresh_debian() };
+    let lacks = |facts: &Facts| plan(facts, ALL_EXTRAS).lacks_build_tools;
+    assert!(lacks(&user) && lacks(&without("protobuf-compiler")) && lacks(&without("libzstd-dev")));
+    assert!(lacks(&fedora));
+    assert!(!lacks(&fresh_debian()) && !lacks(&without("tcpdump")) && !lacks(&without("npm")));
 }
 
 #[test]
 fn programs_of_other_projects_are_built_if_there_is_go() {
-    let extras = Extras { kubernetes: true, ..NO_EXTRAS };
+    let extras = GO_EXTRAS;
     let go = PathBuf::from("/usr/local/go/bin/go");
     let with_go = plan(&fresh_debian(), extras);
     let built = [
@@ -256,11 +288,9 @@ fn programs_of_other_projects_are_built_if_there_is_go() {
         Step::BuildPrograms { of: &PROMETHEUS, go },
     ];
     assert!(with_go.steps.ends_with(&built), "{:?}", with_go.steps);
-    assert!(with_go.steps[1].to_string().contains("runc busybox-static"), "{:?}", with_go.steps[1]);
+    assert!(with_go.steps[1].to_string().contains("busybox-static runc"), "{:?}", with_go.steps[1]);
 
-    let missing = GoPrograms::Missing { go: None };
-    let facts =
-        Facts { kubernetes: missing.clone(), hubble: missing.clone(), prometheus: missing, ..fresh_debian() };
+    let facts = Facts { go: None, ..fresh_debian() };
     let without_go = plan(&facts, extras);
     let builds = |step: &Step| matches!(step, Step::BuildKubernetes { .. } | Step::BuildPrograms { .. });
     assert!(!without_go.steps.iter().any(builds));

@@ -1,4 +1,4 @@
-module landbridge/tests/kubernetes/helm
+module landbridge/tests/helm
 
 go 1.26.8
 

@@ -1,0 +1,47 @@
+//! What some commands need besides the tools of the build.
+
+use super::{go_module::GoModule, kubernetes, kubernetes_tests, linux::Linux, tools};
+use crate::cache::Cache;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extra {
+    /// cargo-nextest, and the programs that tests of the gate run.
+    Tests,
+    /// QEMU, and this kernel for it.
+    Guest(Linux),
+    Browser,
+    /// Also containerd and CoreDNS.
+    Kubernetes,
+    /// Kubernetes' own tests of its network.
+    KubernetesTests,
+    Programs(&'static GoModule),
+}
+
+impl Extra {
+    /// Its Debian packages, each with a command that shows it on distributions without apt.
+    pub(super) const fn packages(self) -> &'static [(&'static str, &'static str)] {
+        // Containers and virtual machines need the static binary.
+        const BUSYBOX: (&str, &str) = ("busybox-static", "busybox");
+        match self {
+            Self::Tests => &[("iptables", "iptables"), ("nftables", "nft"), ("systemd", "systemd-analyze")],
+            Self::Guest(_) => &[("qemu-system-x86", "qemu-system-x86_64"), BUSYBOX, ("kmod", "kmod")],
+            Self::Browser => &[("chromium", "chromium")],
+            Self::Kubernetes => &[("runc", "runc"), BUSYBOX],
+            // The images of these tests run them in pods.
+            Self::KubernetesTests => &[("bind9-dnsutils", "dig"), ("curl", "curl"), ("netcat-openbsd", "nc")],
+            Self::Programs(_) => &[],
+        }
+    }
+
+    /// Whether all its parts that are no packages exist.
+    pub(super) fn is_present(self, cache: &Cache) -> bool {
+        match self {
+            Self::Tests => tools::nextest(cache).is_some(),
+            Self::Guest(linux) => linux.is_unpacked(cache),
+            Self::Browser => true,
+            Self::Kubernetes => kubernetes::is_built(cache),
+            Self::KubernetesTests => kubernetes_tests::is_built(cache),
+            Self::Programs(module) => module.is_built(cache),
+        }
+    }
+}

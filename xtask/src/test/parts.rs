@@ -1,0 +1,279 @@
+//! The tests that need more than the build, or take too long for the gate. All others run in the gate.
+//!
+//! This file is pure: it decides which tests a command runs, and what has to be installed for them.
+
+use crate::setup::{
+    Extra, HELM, HUBBLE, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux, PROMETHEUS,
+};
+
+/// Where a test runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Level {
+    /// `cargo xtask test`, and `--full`.
+    Gate,
+    /// Only `--full`.
+    Full,
+    /// Only `--kernel`. Tests of the other levels start them in virtual machines.
+    Guest,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Need {
+    Setup(Extra),
+    /// The container image of the debug build.
+    Image,
+    /// The Debian package of the debug build.
+    Package,
+}
+
+struct Part {
+    /// As a filter, it selects these tests.
+    name: &'static str,
+    level: Level,
+    /// Without root, these tests are skipped, so nothing is built for them.
+    needs_root: bool,
+    needs: &'static [Need],
+    /// Complete names, without that of their binary.
+    tests: &'static [&'static str],
+}
+
+const fn part(
+    name: &'static str,
+    level: Level,
+    needs: &'static [Need],
+    tests: &'static [&'static str],
+) -> Part {
+    Part { name, level, needs_root: false, needs, tests }
+}
+
+impl Part {
+    const fn with_root(self) -> Self {
+        Self { needs_root: true, ..self }
+    }
+}
+
+const fn guest(linux: Linux) -> Need {
+    Need::Setup(Extra::Guest(linux))
+}
+
+const PARTS: &[Part] = &[
+    part("kernels", Level::Gate, &[guest(LINUX_6_1)], &["kernels::programs_load_on_6_1"]),
+    part("kernels", Level::Gate, &[guest(LINUX_6_12)], &["kernels::programs_load_on_6_12"]),
+    part("kernels", Level::Full, &[guest(LINUX_6_1)], &["kernels::packets_pass_on_6_1"]),
+    part("kernels", Level::Full, &[guest(LINUX_6_12)], &["kernels::packets_pass_on_6_12"]),
+    part("kernels", Level::Full, &[guest(LINUX_6_18)], &["kernels::programs_load_on_6_18"]),
+    part("kernels", Level::Full, &[guest(LINUX_7_3)], &["kernels::programs_load_on_7_3"]),
+    part("kernels", Level::Full, &[guest(LINUX_5_10)], &["kernels::the_agent_explains_a_rejection_on_5_10"]),
+    part(
+        "guest",
+        Level::Guest,
+        &[],
+        &[
+            "datapath::settings::the_verifier_accepts_all_programs",
+            "kernels::guest::connected_clusters_pass_packets",
+        ],
+    ),
+    part("package", Level::Gate, &[Need::Package], &["installation::the_units_of_the_package_start"])
+        .with_root(),
+    part(
+        "kubernetes",
+        Level::Full,
+        &[Need::Setup(Extra::Kubernetes)],
+        &["pods_have_the_network_that_kubernetes_defines"],
+    )
+    .with_root(),
+    part(
+        "kubernetes",
+        Level::Full,
+        &[Need::Setup(Extra::Kubernetes), Need::Image],
+        &["the_tour_of_kubernetes_works"],
+    )
+    .with_root(),
+    part(
+        "hubble",
+        Level::Full,
+        &[Need::Setup(Extra::Programs(&HUBBLE))],
+        &[
+            "flow_relay::connected_clusters_read_flows_only_if_they_may",
+            "flow_relay::hubble_reads_the_flows_of_all_nodes_from_the_apiserver",
+            "hubble::hubble_relay_reads_the_flows_of_all_nodes",
+            "hubble::the_command_line_of_hubble_shows_flows",
+        ],
+    )
+    .with_root(),
+    part(
+        "prometheus",
+        Level::Full,
+        &[Need::Setup(Extra::Programs(&PROMETHEUS))],
+        &["monitoring::alerts_fire_when_a_cluster_dies_and_all_panels_have_data"],
+    )
+    .with_root(),
+    part(
+        "helm",
+        Level::Full,
+        &[Need::Setup(Extra::Programs(&HELM))],
+        &["install::helm_renders_the_same_objects"],
+    ),
+    part(
+        "browser",
+        Level::Full,
+        &[Need::Setup(Extra::Browser)],
+        &["ui::the_map_shows_the_demo_in_a_browser", "ui::the_page_works_with_made_up_data"],
+    ),
+    // The gate has the same features in smaller tests.
+    part(
+        "large",
+        Level::Full,
+        &[],
+        &[
+            "control_plane::no_request_fails_while_the_control_plane_fails",
+            "etcdctl::perf::check_perf_succeeds_and_deletes_its_keys",
+            "etcdctl::system_etcdctl_prints_the_same_as_for_etcd",
+            "etcdctl::system_etcdctl_prints_the_same_for_three_members",
+            "every_contender_is_measured",
+            "ipv6_clusters::a_dual_stack_cluster_can_be_connected_to_one_without_ipv4",
+            "two_clusters::a_cluster_without_an_apiserver_still_serves_one_that_has_lost_its_store",
+        ],
+    ),
+    // They test other tests.
+    part(
+        "mutations",
+        Level::Full,
+        &[],
+        &[
+            "datapath::injected_faults::the_tests_find_every_injected_bug",
+            "engine::simulation::planted_bugs_are_detected",
+            "planted::a_lease_that_expires_early_is_detected",
+            "planted::a_stale_read_on_a_deposed_leader_is_detected",
+        ],
+    ),
+];
+
+/// The options of `cargo xtask test` that select tests.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Selection<'a> {
+    /// Parts of the names of tests, or names of parts. Without any, all tests of the level.
+    pub(super) filters: &'a [String],
+    pub(super) is_full: bool,
+    pub(super) kernel: Option<Linux>,
+}
+
+impl Selection<'_> {
+    /// Returns the selected tests as a filterset of nextest.
+    pub(super) fn filterset(self) -> String {
+        let exactly = |(_, test): (&Part, &str)| format!("test(={test})");
+        let any_of = |sets: Vec<String>| if sets.is_empty() { "none()".to_owned() } else { sets.join(" | ") };
+        let ordinary = match (self.filters, self.kernel) {
+            ([], None) => vec!["all()".to_owned()],
+            (filters, _) => filters.iter().map(|filter| format!("test(~{})", escaped(filter))).collect(),
+        };
+        let (listed, selected) = (listed().map(exactly).collect(), self.selected().map(exactly).collect());
+        format!("(({}) - ({})) | {}", any_of(ordinary), any_of(listed), any_of(selected))
+    }
+
+    /// Returns what the selected tests need, each thing once.
+    pub(super) fn needs(self, is_root: bool) -> Vec<Need> {
+        let parts = self.selected().map(|(part, _)| part).filter(|part| is_root || !part.needs_root);
+        let mut needs = vec![Need::Setup(Extra::Tests)];
+        for need in self.kernel.map(guest).iter().chain(parts.flat_map(|part| part.needs)) {
+            if !needs.contains(need) {
+                needs.push(*need);
+            }
+        }
+        needs
+    }
+
+    /// The selected tests of the table.
+    pub(super) fn listed_tests(self) -> impl Iterator<Item = &'static str> {
+        self.selected().map(|(_, test)| test)
+    }
+
+    /// Returns a line about the tests that match the filters, and that only `--full` would run.
+    pub(super) fn left_to_full(self) -> Option<String> {
+        let left = listed().filter(|&(part, test)| part.level == Level::Full && self.matches(part, test));
+        let mut names: Vec<&str> = left.map(|(part, _)| part.name).collect();
+        let count = names.len();
+        names.dedup();
+        let is_gate = !self.is_full && self.kernel.is_none();
+        (is_gate && count > 0).then(|| format!("--full runs {count} more: {}", names.join(", ")))
+    }
+
+    fn selected(self) -> impl Iterator<Item = (&'static Part, &'static str)> {
+        let runs = move |level| match level {
+            Level::Gate => self.kernel.is_none(),
+            Level::Full => self.kernel.is_none() && self.is_full,
+            Level::Guest => self.kernel.is_some(),
+        };
+        listed().filter(move |&(part, test)| runs(part.level) && self.matches(part, test))
+    }
+
+    fn matches(self, part: &Part, test: &str) -> bool {
+        self.filters.is_empty()
+            || self.filters.iter().any(|filter| test.contains(filter) || filter == part.name)
+    }
+}
+
+fn listed() -> impl Iterator<Item = (&'static Part, &'static str)> {
+    PARTS.iter().flat_map(|part| part.tests.iter().map(move |test| (part, *test)))
+}
+
+/// Escapes the characters that would end an argument in a filterset.
+fn escaped(word: &str) -> String {
+    word.replace('\\', r"\\").replace(')', r"\)").replace(',', r"\,")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TESTS: Need = Need::Setup(Extra::Tests);
+
+    fn needs(filters: &[&str], is_full: bool, is_root: bool) -> Vec<Need> {
+        let filters: Vec<String> = filters.iter().map(|&filter| filter.to_owned()).collect();
+        Selection { filters: &filters, is_full, kernel: None }.needs(is_root)
+    }
+
+    #[test]
+    fn the_gate_needs_two_kernels_and_no_go_program() {
+        assert_eq!(needs(&[], false, true), [TESTS, guest(LINUX_6_1), guest(LINUX_6_12), Need::Package]);
+    }
+
+    #[test]
+    fn a_filter_needs_only_what_its_tests_need() {
+        assert_eq!(needs(&["failover"], true, true), [TESTS]);
+        assert_eq!(needs(&["hubble"], false, true), [TESTS]);
+        assert_eq!(needs(&["prometheus"], true, true), [TESTS, Need::Setup(Extra::Programs(&PROMETHEUS))]);
+        assert_eq!(needs(&["on_7_3"], true, true), [TESTS, guest(LINUX_7_3)]);
+    }
+
+    #[test]
+    fn nothing_is_built_for_tests_that_lack_root() {
+        assert_eq!(
+            needs(&["kubernetes", "hubble", "helm"], true, false),
+            [TESTS, Need::Setup(Extra::Programs(&HELM))]
+        );
+    }
+
+    #[test]
+    fn a_virtual_machine_starts_no_other_one() {
+        let filters = ["kernels".to_owned()];
+        let selection = Selection { filters: &filters, is_full: true, kernel: Some(LINUX_6_1) };
+        assert_eq!(
+            selection.listed_tests().collect::<Vec<_>>(),
+            ["kernels::guest::connected_clusters_pass_packets"]
+        );
+        assert_eq!(selection.needs(true), [TESTS, guest(LINUX_6_1)]);
+    }
+
+    #[test]
+    fn the_gate_names_the_matching_tests_that_it_leaves_out() {
+        let filters = ["helm".to_owned(), "browser".to_owned()];
+        let gate = Selection { filters: &filters, ..Selection::default() };
+        assert_eq!(gate.left_to_full().unwrap(), "--full runs 3 more: helm, browser");
+        assert!(
+            gate.filterset().starts_with("((test(~helm) | test(~browser)) - (test(=")
+                && gate.filterset().ends_with("| none()")
+        );
+        assert_eq!(Selection { is_full: true, ..gate }.left_to_full(), None);
+    }
+}
