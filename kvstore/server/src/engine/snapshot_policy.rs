@@ -8,6 +8,7 @@
 //! disk of a member is full or hangs, the leader purges the entries, and sends a snapshot when the disk works again.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -115,7 +116,8 @@ impl SnapshotSchedule {
         // The log that exists at the start counts, because every start has to replay it.
         let mut last = Progress::default();
         let mut followers = Followers::default();
-        let mut purge = None;
+        // A purge keeps its target until it is done, so that followers can reach it. A newer snapshot waits for that.
+        let (mut purge, mut has_newer_snapshot) = (None, false);
         let taking = async {
             loop {
                 let now = Progress::now(&self.snapshots.counters);
@@ -123,9 +125,12 @@ impl SnapshotSchedule {
                     let index = *applied.borrow_and_update();
                     self.take_snapshot(index).await?;
                     last = now;
-                    purge = purge.or_else(|| self.purgeable());
+                    has_newer_snapshot = true;
                 }
                 purge = purge.filter(|upto| *upto >= self.log.lock().first_index());
+                if purge.is_none() && mem::take(&mut has_newer_snapshot) {
+                    purge = self.purgeable();
+                }
                 if let Some(upto) = purge
                     && !self.is_needed(upto, &mut followers)
                 {

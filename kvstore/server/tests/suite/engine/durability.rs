@@ -173,9 +173,8 @@ fn snapshots_free_the_space_of_the_log() {
         }
         let index = engine.status().applied_index;
         snapshot_upto(dir.path(), index - 20).await;
-        // 150 kB were written. What remains are the entries since the last but one snapshot, and a spare
-        // segment.
-        wait_until_async("old segments to be deleted", async || engine.status().disk_bytes < 60_000).await;
+        // 150 kB were written. What remains are the entries since the last snapshot, and a spare segment.
+        wait_until_async("old segments to be deleted", async || engine.status().disk_bytes < 35_000).await;
         let status = engine.status();
         assert!(status.used_bytes > 1000 && status.used_bytes <= status.disk_bytes, "{status:?}");
         wait_until_async("old snapshots to be deleted", async || files(&dir.path().join("snap")).len() == 1)
