@@ -4,7 +4,6 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
 
 use landbridge_demo::Map;
 use landbridge_lab::requirement::{Requirement, met};
@@ -15,21 +14,18 @@ use crate::journeys::Playground;
 const SOURCES: [&str; 6] =
     ["build.mjs", "package.json", "package-lock.json", "tsconfig.json", "page", "test"];
 
-/// Copies the page to a folder for tests, and installs its packages there once.
-fn page() -> &'static Path {
-    static PAGE: OnceLock<PathBuf> = OnceLock::new();
-    PAGE.get_or_init(|| {
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("map");
-        std::fs::create_dir_all(&folder).unwrap();
-        for source in SOURCES {
-            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../apiserver/map").join(source);
-            let copy = Command::new("cp").arg("--recursive").arg(path).arg(&folder).status().unwrap();
-            assert!(copy.success(), "{source}");
-        }
-        run(node(&folder, "npm", &["ci", "--ignore-scripts", "--no-audit", "--no-fund"]));
-        run(node(&folder, "node", &["build.mjs", "build"]));
-        folder
-    })
+/// Copies the page to a folder of this test, and installs its packages there.
+fn page(test: &str) -> PathBuf {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("map").join(test);
+    std::fs::create_dir_all(&folder).unwrap();
+    for source in SOURCES {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../apiserver/map").join(source);
+        let copy = Command::new("cp").arg("--recursive").arg(path).arg(&folder).status().unwrap();
+        assert!(copy.success(), "{source}");
+    }
+    run(node(&folder, "npm", &["ci", "--ignore-scripts", "--no-audit", "--no-fund"]));
+    run(node(&folder, "node", &["build.mjs", "build"]));
+    folder
 }
 
 fn node(folder: &Path, program: &str, args: &[&str]) -> Command {
@@ -47,8 +43,9 @@ fn run(mut command: Command) {
 #[test]
 fn the_page_works_with_made_up_data() {
     if met(&[Requirement::Browser]) {
-        run(node(page(), "node", &["node_modules/typescript/bin/tsc"]));
-        run(node(page(), "node", &["test/run.mjs", "pure", "page"]));
+        let page = page("made-up");
+        run(node(&page, "node", &["node_modules/typescript/bin/tsc"]));
+        run(node(&page, "node", &["test/run.mjs", "pure", "page"]));
     }
 }
 
@@ -76,7 +73,7 @@ fn the_map_shows_the_demo_in_a_browser() {
         assert!(request(data).starts_with("HTTP/1.1 401"), "{data} needs the token");
     }
 
-    let mut test = node(page(), "node", &["test/run.mjs", "demo"]);
+    let mut test = node(&page("demo"), "node", &["test/run.mjs", "demo"]);
     // The test cuts links of this user's lab.
     test.envs(user.command(&[]).get_envs().filter_map(|(name, value)| Some((name, value?))));
     test.env("CLUSTERCTL", CLUSTERCTL).env("LANDBRIDGE_MAP", map.link());
