@@ -135,6 +135,9 @@ fn start(
     Ok(RunningPod { name, host: host.clone(), addresses, port, process })
 }
 
+/// The error after which a runtime repeats its call (CNI specification 1.0.0, "Error").
+const TRY_AGAIN_LATER: u64 = 11;
+
 /// The addresses in a CNI result (CNI specification 1.0.0, "Success").
 #[derive(Deserialize)]
 struct CniResult {
@@ -175,13 +178,22 @@ fn add_interface(
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(DeploymentError::file("run", &programs.cni()))?;
-    if let Some(mut stdin) = child.stdin.take() {
-        stdin
-            .write_all(config.to_string().as_bytes())
-            .map_err(DeploymentError::file("write to", &programs.cni()))?;
-    }
-    let output = child.wait_with_output().map_err(DeploymentError::file("wait for", &programs.cni()))?;
+    // An agent that still loads its programs does not answer in time.
+    let deadline = Instant::now() + START_TIMEOUT;
+    let output = loop {
+        let mut child = command.spawn().map_err(DeploymentError::file("run", &programs.cni()))?;
+        if let Some(mut stdin) = child.stdin.take() {
+            stdin
+                .write_all(config.to_string().as_bytes())
+                .map_err(DeploymentError::file("write to", &programs.cni()))?;
+        }
+        let output = child.wait_with_output().map_err(DeploymentError::file("wait for", &programs.cni()))?;
+        let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        if answer["code"] != TRY_AGAIN_LATER || Instant::now() >= deadline {
+            break output;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    };
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
         return Err(failed(stdout + &String::from_utf8_lossy(&output.stderr)));
