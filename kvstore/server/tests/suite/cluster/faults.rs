@@ -137,9 +137,15 @@ async fn cluster_with_a_member_behind() -> (Cluster, usize, usize) {
     let leader = cluster.leader().await;
     let behind = cluster.follower().await;
     cluster.stop(behind).await;
+    let log = cluster.nodes[leader].options.data_dir.join("wal");
+    let files = std::fs::read_dir(log).unwrap().map(|file| file.unwrap().path());
+    let first_segment =
+        files.filter(|file| file.extension().is_some_and(|kind| kind == "wal")).min().unwrap();
     for count in 0..400 {
         cluster.engine(leader).propose(put(format!("key/{}", count % 9), vec![b'x'; 500])).await.unwrap();
     }
+    // For an election timeout, the leader keeps the log for the stopped member.
+    wait_until_async("the leader to purge its log", async || !first_segment.exists()).await;
     (cluster, leader, behind)
 }
 
