@@ -19,47 +19,44 @@
 //! - [`MapContents::writes`] orders the writes so that every step between two states forwards the same
 //!   packets, and allows no others.
 
-mod address_claims;
-mod address_ranges;
-mod announcing_node;
-mod backend_selection;
-mod backend_weights;
-mod failover;
-mod frontends;
-mod health;
-mod host_ports;
-mod ipcache;
-mod map_contents;
-mod map_limits;
-mod mesh;
-mod nearest_backends;
-mod node_numbers;
-mod node_ports;
-mod policy;
-mod problem;
-mod records;
-mod reserved_ports;
-mod service;
-mod slow_start;
-mod stale_connections;
+// Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
+
 #[cfg(test)]
 mod tests;
-mod topology;
-mod traffic;
-mod transition_rules;
 
-pub use address_claims::{AddressClaims, ClaimAction, MacAddress};
+mod mesh;
+
+mod announcement;
+
+mod services;
+
+mod health;
+mod policy;
+
+mod nodes;
+
+mod problem;
+
+mod maps;
+mod records;
+
+mod address_ranges;
+mod names;
+
+pub use announcement::address_claims::{AddressClaims, ClaimAction, MacAddress};
 pub use health::{HealthOptions, NodePath, Notice, Probe, Prober, Reachability};
-pub use map_contents::{MapContents, MapWrite, ServiceSpec};
-pub use map_limits::{FullMap, MapLimits};
+pub use maps::limits::{FullMap, MapLimits};
+pub use maps::{MapContents, MapWrite, ServiceSpec};
 pub use mesh::{
-    AddressName, Arrival, ClusterPart, Departure, Destination, FirstPacket, LiveMaps, LocalEndpoint,
-    LocalNode, Mesh, MissingPeer, MissingRule, NodeChange, Obstacle, Part, Pass, PassScope, Question, Sender,
-    ServiceAddressError, Step, StepKind, UnknownPart, Way,
+    AddressName, Arrival, ClusterPart, Departure, Destination, FirstPacket, LiveMaps, Mesh, MissingPeer,
+    MissingRule, NodeChange, Obstacle, Part, Pass, PassScope, Question, Sender, ServiceAddressError, Step,
+    StepKind, UnknownPart, Way,
 };
+pub use names::{AddressOwner, NodeRef};
+pub use names::{LocalEndpoint, LocalNode};
+pub use nodes::topology::MeshNode;
 pub use policy::{NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch, PolicyName};
 pub use problem::{ApplyError, Problem};
-pub use reserved_ports::TUNNEL_PORT;
-pub use service::{BackendCount, HealthCheck, ServiceSummary};
-pub use slow_start::SlowStarts;
-pub use topology::{AddressOwner, MeshNode, NodeRef};
+pub use services::reserved_ports::TUNNEL_PORT;
+pub use services::slow_start::SlowStarts;
+pub use services::{BackendCount, HealthCheck, ServiceSummary};

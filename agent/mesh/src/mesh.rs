@@ -17,19 +17,19 @@ use std::sync::Arc;
 
 use landbridge_bpf_maps::NodeNumber;
 use landbridge_kvstore_schema::{
-    ClusterConfig, ClusterId, ClusterName, FailoverReport, IpPrefix, Keyspace, LocalPod, LocalService,
-    NamespacedName, Node, NumericIdentity, ObjectName, cluster_of_config_key,
+    ClusterConfig, ClusterName, FailoverReport, IpPrefix, Keyspace, LocalPod, LocalService, NamespacedName,
+    Node, NumericIdentity, cluster_of_config_key,
 };
 
-use crate::node_numbers::NodeNumbers;
-use crate::node_ports;
+use crate::nodes::numbers::NodeNumbers;
+use crate::nodes::topology::{MeshNode, Topology};
 use crate::policy::Policies;
 use crate::records::Records;
-use crate::reserved_ports::ReservedPorts;
-use crate::service::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
-use crate::slow_start::{SlowStart, SlowStarts};
-use crate::topology::{MeshNode, NodeRef, Topology};
-use crate::traffic::Traffic;
+use crate::services::node_ports;
+use crate::services::reserved_ports::ReservedPorts;
+use crate::services::slow_start::{SlowStart, SlowStarts};
+use crate::services::traffic::Traffic;
+use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
 use crate::{ApplyError, MacAddress, MapContents, MapLimits, Problem, Reachability};
 
 pub use address_names::AddressName;
@@ -38,45 +38,14 @@ use block_users::BlockUsers;
 use changes::Changes;
 pub use faults::{ClusterPart, Part, UnknownPart};
 use pass::LastPass;
+
+use crate::names::{LocalEndpoint, LocalNode};
 pub use pass::{NodeChange, Pass, PassScope};
 pub use service_address::ServiceAddressError;
 pub use trace::{
     Arrival, Departure, Destination, FirstPacket, LiveMaps, MissingPeer, MissingRule, Obstacle, Question,
     Sender, Step, StepKind, Way,
 };
-
-/// Names this node and its cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LocalNode {
-    pub cluster: ClusterName,
-    /// ID of the cluster.
-    pub id: ClusterId,
-    pub node: ObjectName,
-}
-
-impl LocalNode {
-    pub(crate) fn is_this_node(&self, node: &NodeRef) -> bool {
-        node.node == self.node && node.cluster == self.cluster
-    }
-}
-
-/// A pod of this node with its interface.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LocalEndpoint {
-    /// Interface index of the node's end of the veth pair.
-    pub interface: u32,
-    /// MAC address of the pod's end.
-    pub mac: [u8; 6],
-    /// MAC address of the node's end.
-    pub host_mac: [u8; 6],
-    /// Endpoint ID, unique on this node.
-    pub id: u16,
-    pub pod: NamespacedName,
-    /// Audit mode, see [`Endpoint::AUDIT`](landbridge_bpf_maps::Endpoint::AUDIT).
-    pub is_audited: bool,
-    /// See [`Endpoint::RATE_LIMITED`](landbridge_bpf_maps::Endpoint::RATE_LIMITED).
-    pub is_rate_limited: bool,
-}
 
 /// Collects the records of all clusters and computes the map contents of this node.
 #[derive(Clone, Debug)]

@@ -45,8 +45,8 @@ use landbridge_kvstore_schema::{
     PolicyRule, RecordError, Selector,
 };
 
+use crate::nodes::topology::Topology;
 use crate::records::{IpOwner, Records, own_record};
-use crate::topology::Topology;
 use crate::{FullMap, LocalNode, MapContents, MapLimits, Problem};
 
 pub use explanation::{PolicyExplanation, PolicyLookup, PolicyMatch};

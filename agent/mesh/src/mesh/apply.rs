@@ -11,8 +11,8 @@ use landbridge_kvstore_schema::{
 use super::{BlockUsers, Mesh, Peer};
 use crate::ApplyError;
 use crate::address_ranges::Range;
+use crate::nodes::topology::{Claim, MeshNode, Topology};
 use crate::records::{Records, own_record};
-use crate::topology::{Claim, MeshNode, Topology};
 
 /// The key prefixes that agents read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -23,7 +23,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::Mesh;
-use crate::ipcache::{is_single, node_of};
+use crate::nodes::ipcache::{is_single, node_of};
 use crate::{NodeRef, Reachability};
 
 /// What has changed since the last pass.

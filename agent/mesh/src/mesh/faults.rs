@@ -8,10 +8,10 @@ use landbridge_bpf_maps::{Address, FaultTarget};
 use landbridge_kvstore_schema::{ClusterName, LocalService, NamespacedName, ObjectName, Protocol};
 
 use super::Mesh;
-use crate::node_numbers;
+use crate::maps::protocol_numbers;
+use crate::names::NodeRef;
+use crate::nodes::numbers;
 use crate::records::RemoteService;
-use crate::service::protocol_numbers;
-use crate::topology::NodeRef;
 
 /// A cluster, or a part of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Mesh {
                 }
                 let topology = self.current_topology();
                 let found = topology.node(&name).ok_or(UnknownPart::Node(name))?;
-                Ok([FaultTarget::node(node_numbers::entry(found).underlay)].into())
+                Ok([FaultTarget::node(numbers::entry(found).underlay)].into())
             }
             Part::Service(service) => {
                 let ports = if *cluster == self.local.cluster {

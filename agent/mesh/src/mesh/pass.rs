@@ -20,9 +20,9 @@ use landbridge_bpf_maps::{Address, CidrKey, Endpoint, IpcacheEntry};
 use landbridge_kvstore_schema::{HostPort, IpOrPrefix, IpPrefix, LocalService, NamespacedName};
 
 use super::{Changes, Mesh};
-use crate::ipcache::{self, Ipcache};
-use crate::service::ChangedFrontends;
-use crate::topology::Topology;
+use crate::nodes::ipcache::{self, Ipcache};
+use crate::nodes::topology::Topology;
+use crate::services::ChangedFrontends;
 use crate::{MapContents, MapWrite, MeshNode, NodeRef, Problem};
 
 /// Result of [`Mesh::pass`].

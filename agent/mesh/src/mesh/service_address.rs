@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use landbridge_kvstore_schema::{ClusterName, LocalPort, NamespacedName};
 
 use crate::Mesh;
-use crate::service::protocol_numbers;
+use crate::maps::protocol_numbers;
 
 /// IP protocol number.
 const TCP: u8 = 6;

@@ -30,7 +30,7 @@ use landbridge_kvstore_schema::{IpPrefix, NamespacedName, Policy, PolicyPeer};
 
 use super::rule_sets::hash;
 use crate::address_ranges::{cidr_key, covers, prefix_of, shortened};
-use crate::topology::MeshNode;
+use crate::nodes::topology::MeshNode;
 
 /// Number of node-local identities.
 const LOCAL_IDENTITIES: u32 = identity::MAX + 1;

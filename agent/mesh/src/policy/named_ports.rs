@@ -21,7 +21,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::PolicyContext;
-use crate::ipcache::is_single;
+use crate::nodes::ipcache::is_single;
 use crate::records::{IpOwner, Records};
 
 /// Pods of this node with the same rules: all have these labels, and these numbers for names in ingress rules.

@@ -12,7 +12,7 @@ use landbridge_kvstore_schema::{
 use super::name::PolicyName;
 use super::subject::NAMESPACE_LABEL;
 use super::{Policies, PolicyLookup};
-use crate::service::protocol_numbers;
+use crate::maps::protocol_numbers;
 
 /// Prefix for the labels of a pod's namespace (Cilium, `PodNamespaceMetaLabelsPrefix`).
 const NAMESPACE_LABELS_PREFIX: &str = "io.cilium.k8s.namespace.labels.";

@@ -17,7 +17,7 @@ use landbridge_kvstore_schema::{
 use super::selector_cache::SelectorCache;
 use super::{MAX_ADDRESSES, PolicyContext, selector};
 use crate::Problem;
-use crate::ipcache::is_single;
+use crate::nodes::ipcache::is_single;
 use crate::records::IpOwner;
 
 /// Whether the policy has such peers.

@@ -12,7 +12,7 @@ use super::named_ports::{self, Receivers};
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
 use super::{PolicyContext, ResolvedPolicy, port_range, selector};
-use crate::service::protocol_numbers;
+use crate::maps::protocol_numbers;
 
 impl PolicyContext<'_> {
     /// Resolves a policy for pods with these named ports.

@@ -7,8 +7,9 @@ use landbridge_kvstore_schema::IpPrefix;
 
 use super::{Difference, NodeChange};
 use crate::address_ranges::{Range, cidr_key};
-use crate::topology::{MeshNode, Topology};
-use crate::{MapContents, Mesh, ipcache};
+use crate::nodes::ipcache;
+use crate::nodes::topology::{MeshNode, Topology};
+use crate::{MapContents, Mesh};
 
 type Cidrs = BTreeMap<CidrKey, IpcacheEntry>;
 

@@ -9,10 +9,12 @@ use landbridge_bpf_maps::{
 };
 use landbridge_kvstore_schema::{HostPort, LocalService, NamespacedName, NumericIdentity};
 
-use crate::ipcache::{self, Ipcache};
+use crate::nodes::ipcache::{self, Ipcache};
+use crate::nodes::numbers;
+use crate::nodes::topology::{MeshNode, Topology};
 use crate::records::RemoteService;
-use crate::topology::{MeshNode, Topology};
-use crate::{Mesh, Problem, ServiceSpec, host_ports, node_numbers, node_ports, policy};
+use crate::services::{host_ports, node_ports};
+use crate::{Mesh, Problem, ServiceSpec, policy};
 
 impl Mesh {
     /// Leaves out this node, and others without a number.
@@ -30,9 +32,7 @@ impl Mesh {
         let problem =
             |node: &MeshNode| Problem::NoNodeNumber { node: node.name.clone(), limit: NODES_LEN - 1 };
         self.last_pass.node_problems = without_number.map(problem).collect();
-        self.with_numbers(topology.nodes())
-            .map(|(number, node)| (number, node_numbers::entry(node)))
-            .collect()
+        self.with_numbers(topology.nodes()).map(|(number, node)| (number, numbers::entry(node))).collect()
     }
 
     /// Computes the `IPCACHE` map, after [`Mesh::number_nodes`].

@@ -7,9 +7,9 @@ use landbridge_kvstore_schema::{ClusterName, LocalPort, LocalService, Namespaced
 
 use super::first_packet::service_at;
 use super::{Destination, LiveMaps, Question, Step, StepKind};
-use crate::ipcache::node_of;
+use crate::maps::protocol_numbers;
+use crate::nodes::ipcache::node_of;
 use crate::policy::port_text;
-use crate::service::protocol_numbers;
 use crate::{AddressName, Mesh, NodeRef};
 
 /// Addresses with their ports.

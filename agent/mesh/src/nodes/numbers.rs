@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_bpf_maps::{Address, NODES_LEN, NodeEntry, NodeNumber};
 
-use crate::topology::{MeshNode, NodeRef};
+use crate::names::NodeRef;
+use crate::nodes::topology::MeshNode;
 
 #[derive(Clone, Debug)]
 pub(crate) struct NodeNumbers {

@@ -7,13 +7,24 @@
 //! (other clusters, same namespace and name, if the LocalService is global)
 //! ```
 //!
-//! [`backend_selection`](crate::backend_selection) selects among the candidates.
+//! [`backend_selection`](crate::services::backend_selection) selects among the candidates.
 //!
 //! Records of other clusters do not say whether a backend is draining (Cilium, `ClusterService`), so that all
 //! of them count as ready.
 
+pub(crate) mod backend_selection;
+pub(crate) mod backend_weights;
 mod changes;
+pub(crate) mod failover;
+pub(crate) mod frontends;
+pub(crate) mod host_ports;
+pub(crate) mod nearest_backends;
+pub(crate) mod node_ports;
 mod other_ports;
+pub(crate) mod reserved_ports;
+pub(crate) mod slow_start;
+pub(crate) mod stale_connections;
+pub(crate) mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +32,7 @@ use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Algorithm, ServiceKey, ServiceSettings, SourceKey};
 use landbridge_bpf_verdict::maglev;
-use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
+use landbridge_bpf_verdict::packet::protocol::SCTP;
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
     Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService, NamespacedName,
@@ -29,16 +40,17 @@ use landbridge_kvstore_schema::{
 };
 
 use crate::address_ranges::cidr_key;
-use crate::backend_selection::{Candidate, Candidates, Location, Member};
-use crate::failover::{Health, level};
-use crate::frontends;
-use crate::ipcache::node_of;
-use crate::nearest_backends::Place;
+use crate::maps::protocol_numbers;
+use crate::names::NodeRef;
+use crate::nodes::ipcache::node_of;
+use crate::nodes::topology::Topology;
 use crate::records::Records;
-use crate::reserved_ports::ReservedPorts;
-use crate::slow_start::SlowStart;
-use crate::topology::{NodeRef, Topology};
-use crate::traffic::Traffic;
+use crate::services::backend_selection::{Candidate, Candidates, Location, Member};
+use crate::services::failover::{Health, level};
+use crate::services::nearest_backends::Place;
+use crate::services::reserved_ports::ReservedPorts;
+use crate::services::slow_start::SlowStart;
+use crate::services::traffic::Traffic;
 use crate::{FullMap, LocalNode, MapLimits, Problem, Reachability, ServiceSpec};
 
 pub(crate) use changes::{ChangedFrontends, ServicesInMaps};
@@ -476,16 +488,6 @@ impl ServiceSpec {
 /// Whether the datapath can send packets for the port `called` to the port `backend`. SCTP has to keep its ports.
 pub(crate) fn can_translate(protocol: u8, called: [u8; 2], backend: [u8; 2]) -> bool {
     protocol != SCTP || called == backend
-}
-
-/// The IP protocol numbers for the protocol of a port.
-pub(crate) const fn protocol_numbers(protocol: Protocol) -> &'static [u8] {
-    match protocol {
-        Protocol::Tcp => &[TCP],
-        Protocol::Udp => &[UDP],
-        Protocol::Sctp => &[SCTP],
-        Protocol::Any => &[TCP, UDP, SCTP],
-    }
 }
 
 /// The settings of the frontends at the cluster IPs of a service.

@@ -10,6 +10,9 @@
 //! - A rule set is complete before an endpoint refers to it. The old rule set is deleted later.
 //! - Verdicts do not change when a CIDR gets or loses its identity, see `transition_rules`.
 
+pub(crate) mod limits;
+pub(crate) mod transition_rules;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +21,11 @@ use landbridge_bpf_maps::{
     PolicyKey, PolicySet, ServiceKey, ServiceSettings, SourceKey, identity,
 };
 
+use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
+use landbridge_kvstore_schema::Protocol;
+
 use crate::MapLimits;
-use crate::transition_rules::transition_rules;
+use crate::maps::transition_rules::transition_rules;
 
 /// Contents of a node's BPF maps, either desired or read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -265,4 +271,14 @@ fn stale<'a, K: Ord, V>(
     actual: &'a BTreeMap<K, V>,
 ) -> impl Iterator<Item = &'a K> {
     actual.keys().filter(|key| !desired.contains_key(key))
+}
+
+/// The IP protocol numbers for the protocol of a port.
+pub(crate) const fn protocol_numbers(protocol: Protocol) -> &'static [u8] {
+    match protocol {
+        Protocol::Tcp => &[TCP],
+        Protocol::Udp => &[UDP],
+        Protocol::Sctp => &[SCTP],
+        Protocol::Any => &[TCP, UDP, SCTP],
+    }
 }

@@ -11,7 +11,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -21,19 +20,7 @@ use landbridge_kvstore_schema::{
 
 use crate::Problem;
 use crate::address_ranges::{Range, Ranges};
-
-/// Cluster and name of a node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NodeRef {
-    pub cluster: ClusterName,
-    pub node: ObjectName,
-}
-
-impl fmt::Display for NodeRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.cluster, self.node)
-    }
-}
+use crate::names::{AddressOwner, NodeRef};
 
 /// A node with its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,27 +115,6 @@ fn is_unicast(ip: IpAddr) -> bool {
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
     !(is_special || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast())
-}
-
-/// The owner of an address.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum AddressOwner {
-    /// A node or one of its pods.
-    Node(NodeRef),
-    /// A service of this cluster.
-    Services(ClusterName),
-    /// No owner is possible: the address is loopback, link-local or the like.
-    SpecialPurpose,
-}
-
-impl fmt::Display for AddressOwner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Node(node) => write!(f, "node {node}"),
-            Self::Services(cluster) => write!(f, "services of cluster {cluster}"),
-            Self::SpecialPurpose => f.write_str("no cluster, because it is a special-purpose address"),
-        }
-    }
 }
 
 /// The accepted nodes and their addresses.

@@ -15,7 +15,7 @@
 //! | out of service | 2 | 5 |
 //! | draining | 3 | 6 |
 //!
-//! Only candidates of the best condition get connections. If they are ready, [`failover`](crate::failover) decides how
+//! Only candidates of the best condition get connections. If they are ready, [`failover`](crate::services::failover) decides how
 //! many each cluster gets.
 //!
 //! Of the candidates in a level, clients use the nearest ones, if endpoints have hints and the clusters no weights. As in
@@ -31,11 +31,12 @@ use std::num::NonZeroU16;
 use landbridge_bpf_maps::{Address, Backend, ServiceKey};
 use landbridge_kvstore_schema::{ClusterName, FailoverReport, LocalService, Protocol, Ramp};
 
-use crate::backend_weights::{BackendShare, Destination, Group, with_weights};
-use crate::failover::{Health, loads};
-use crate::frontends::{BackendScope, Frontend};
-use crate::nearest_backends::{Nearness, retain_nearest};
-use crate::service::{can_translate, protocol_numbers};
+use crate::maps::protocol_numbers;
+use crate::services::backend_weights::{BackendShare, Destination, Group, with_weights};
+use crate::services::can_translate;
+use crate::services::failover::{Health, loads};
+use crate::services::frontends::{BackendScope, Frontend};
+use crate::services::nearest_backends::{Nearness, retain_nearest};
 
 /// All backends that a service may use.
 #[derive(Default)]
@@ -49,7 +50,7 @@ pub(crate) struct Candidates<'a> {
 pub(crate) struct Member<'a> {
     pub(crate) name: &'a ClusterName,
     pub(crate) is_peer: bool,
-    /// See [`level`](crate::failover::level).
+    /// See [`level`](crate::services::failover::level).
     pub(crate) level: usize,
     /// Its weight, if the service has weights.
     pub(crate) weight: Option<u32>,

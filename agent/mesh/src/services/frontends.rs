@@ -21,8 +21,8 @@ use landbridge_kvstore_schema::{
     ExternalAccess, LocalPort, LocalService, NamespacedName, Protocol, TrafficPolicy,
 };
 
-use crate::reserved_ports::ReservedPorts;
-use crate::service::protocol_numbers;
+use crate::maps::protocol_numbers;
+use crate::services::reserved_ports::ReservedPorts;
 
 pub(crate) struct Frontend<'a> {
     pub(crate) key: ServiceKey,

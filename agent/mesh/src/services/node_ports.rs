@@ -9,7 +9,7 @@ use landbridge_bpf_maps::{ServiceKey, ServiceSettings};
 use landbridge_kvstore_schema::ClusterName;
 
 use crate::ServiceSpec;
-use crate::topology::MeshNode;
+use crate::nodes::topology::MeshNode;
 
 pub(crate) const LOCALHOSTS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 

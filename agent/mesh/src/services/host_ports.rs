@@ -9,8 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use landbridge_bpf_maps::{Backend, ServiceKey};
 use landbridge_kvstore_schema::{LocalPod, NamespacedName};
 
-use crate::reserved_ports::ReservedPorts;
-use crate::service::{can_translate, protocol_numbers};
+use crate::maps::protocol_numbers;
+use crate::services::can_translate;
+use crate::services::reserved_ports::ReservedPorts;
 use crate::{FullMap, LocalEndpoint, Problem, ServiceSpec};
 
 /// What host ports need to know about this node.

@@ -20,9 +20,10 @@ use landbridge_bpf_maps::{Address, CidrKey, Endpoint, IpcacheEntry, NodeNumber, 
 use landbridge_kvstore_schema::{ClusterName, IpOrPrefix, IpPrefix, NumericIdentity};
 
 use crate::address_ranges::{Range, cidr_key, covers};
-use crate::node_numbers::NodeNumbers;
+use crate::names::NodeRef;
+use crate::nodes::numbers::NodeNumbers;
+use crate::nodes::topology::{Claim, MeshNode, Topology};
 use crate::records::{IpOwner, Records};
-use crate::topology::{Claim, MeshNode, NodeRef, Topology};
 use crate::{LocalNode, Problem};
 
 /// The entry of an address of this node.

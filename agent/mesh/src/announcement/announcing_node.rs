@@ -19,9 +19,10 @@ use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{LocalService, NamespacedName, TrafficPolicy};
 
+use crate::names::NodeRef;
+use crate::nodes::topology::MeshNode;
 use crate::policy::hash;
-use crate::service::Services;
-use crate::topology::{MeshNode, NodeRef};
+use crate::services::Services;
 
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::ServiceKey;
 
-use crate::topology::Topology;
+use crate::nodes::topology::Topology;
 
 /// UDP port of tunnels. It is that of Linux and Cilium; RFC 7348 has 4789.
 ///

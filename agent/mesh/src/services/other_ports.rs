@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_schema::{LocalPort, LocalService, NamespacedName};
 
-use super::{Services, protocol_numbers};
+use super::Services;
 use crate::Problem;
+use crate::maps::protocol_numbers;
 
 impl Services<'_> {
     /// Finds clusters that cannot serve a port, because their backends have other ports.

@@ -7,8 +7,8 @@ use landbridge_bpf_maps::{Address, ServiceKey};
 use landbridge_kvstore_schema::{ExternalAccess, FailoverReport, LocalService, NamespacedName};
 
 use super::{Services, failover, first_id, has_no_backends, next_id, room_of, settings_of, take_room};
-use crate::frontends::{self, frontends_of};
-use crate::slow_start::SlowStart;
+use crate::services::frontends::{self, frontends_of};
+use crate::services::slow_start::SlowStart;
 use crate::{MapLimits, ServiceSpec};
 
 type Frontends = BTreeMap<ServiceKey, ServiceSpec>;

@@ -1,0 +1,72 @@
+//! Names of nodes, pods and owners of addresses, which all layers use.
+
+use std::fmt;
+
+use landbridge_kvstore_schema::{ClusterId, ClusterName, NamespacedName, ObjectName};
+
+/// Cluster and name of a node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NodeRef {
+    pub cluster: ClusterName,
+    pub node: ObjectName,
+}
+
+impl fmt::Display for NodeRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.cluster, self.node)
+    }
+}
+
+/// Names this node and its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalNode {
+    pub cluster: ClusterName,
+    /// ID of the cluster.
+    pub id: ClusterId,
+    pub node: ObjectName,
+}
+
+impl LocalNode {
+    pub(crate) fn is_this_node(&self, node: &NodeRef) -> bool {
+        node.node == self.node && node.cluster == self.cluster
+    }
+}
+
+/// A pod of this node with its interface.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalEndpoint {
+    /// Interface index of the node's end of the veth pair.
+    pub interface: u32,
+    /// MAC address of the pod's end.
+    pub mac: [u8; 6],
+    /// MAC address of the node's end.
+    pub host_mac: [u8; 6],
+    /// Endpoint ID, unique on this node.
+    pub id: u16,
+    pub pod: NamespacedName,
+    /// Audit mode, see [`Endpoint::AUDIT`](landbridge_bpf_maps::Endpoint::AUDIT).
+    pub is_audited: bool,
+    /// See [`Endpoint::RATE_LIMITED`](landbridge_bpf_maps::Endpoint::RATE_LIMITED).
+    pub is_rate_limited: bool,
+}
+
+/// The owner of an address.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AddressOwner {
+    /// A node or one of its pods.
+    Node(NodeRef),
+    /// A service of this cluster.
+    Services(ClusterName),
+    /// No owner is possible: the address is loopback, link-local or the like.
+    SpecialPurpose,
+}
+
+impl fmt::Display for AddressOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(node) => write!(f, "node {node}"),
+            Self::Services(cluster) => write!(f, "services of cluster {cluster}"),
+            Self::SpecialPurpose => f.write_str("no cluster, because it is a special-purpose address"),
+        }
+    }
+}

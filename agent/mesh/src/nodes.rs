@@ -1,0 +1,5 @@
+//! The nodes of all clusters, and the node and identity of each address.
+
+pub(crate) mod ipcache;
+pub(crate) mod numbers;
+pub(crate) mod topology;
