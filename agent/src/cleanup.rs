@@ -12,12 +12,12 @@ use landbridge_daemon::{LogArgs, Readiness, StatusServer, Tasks, metrics, shutdo
 use tokio::task::block_in_place;
 use tracing::info;
 
-use crate::address_announcer;
 use crate::config::Places;
-use crate::netlink::Netlink;
-use crate::node_network::OVERLAY_INTERFACE;
-use crate::routes::{self, RouteChange};
-use crate::state_dir::StateDir;
+use crate::datapath::state_dir::StateDir;
+use crate::host::netlink::Netlink;
+use crate::host::node_network::OVERLAY_INTERFACE;
+use crate::host::routes::{self, RouteChange};
+use crate::services::address_announcer;
 
 /// Remove the datapath, pod interfaces and agent files from this node
 ///

@@ -11,6 +11,7 @@ mod answer;
 mod attach;
 mod client;
 mod detach;
+pub(crate) mod installation;
 mod invocation;
 mod namespace;
 

@@ -15,9 +15,10 @@ use landbridge_kvstore_schema::{
     ClusterId, ClusterName, InvalidClusterId, MaxClusters, NODE_PORTS, ObjectName,
 };
 
-use crate::certificate::CertificateSource;
-use crate::cni_installation::CniDirs;
-use crate::hubble::HubbleConfig;
+use crate::cni::installation::CniDirs;
+use crate::host::node_network::Routing;
+use crate::server::HubbleConfig;
+use crate::store::certificate::CertificateSource;
 
 /// Timeout of one request to the store.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -389,14 +390,6 @@ enum TcMode {
     Tcx,
     /// Filters of a clsact qdisc
     Clsact,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Routing {
-    /// VXLAN tunnels, over any network
-    Overlay,
-    /// No tunnels: the network must have a route to the pods of every node
-    Direct,
 }
 
 /// Validated settings of the agent.

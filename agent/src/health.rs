@@ -9,6 +9,8 @@
 //! The kernel of the other node replies, not its agent. So a restarting agent does not look like a dead node. Agents
 //! send notices about changes to the router addresses of other nodes.
 
+pub(crate) mod icmp;
+
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
@@ -25,7 +27,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::icmp::{Echo, EchoSocket, Message};
+use crate::health::icmp::{Echo, EchoSocket, Message};
 
 /// Nodes to probe.
 pub(crate) type Targets = BTreeMap<NodeRef, TargetAddresses>;

@@ -11,10 +11,10 @@ use landbridge_daemon::chain;
 use rustix::fs::statfs;
 use tracing::warn;
 
-use crate::cni_installation::CniDirs;
+use crate::cni::installation::CniDirs;
 use crate::config::Config;
-use crate::netlink::Netlink;
-use crate::node_network::{OVERLAY_INTERFACE, OVERLAY_PORT, UplinkError, Uplinks};
+use crate::host::netlink::Netlink;
+use crate::host::node_network::{OVERLAY_INTERFACE, OVERLAY_PORT, UplinkError, Uplinks};
 
 /// Type of a cgroup v2 filesystem in statfs(2).
 const CGROUP2_MAGIC: i64 = 0x6367_7270;

@@ -8,7 +8,7 @@ use clap::Parser;
 use landbridge_agent::agent::Agent;
 use landbridge_agent::cleanup::CleanupArgs;
 use landbridge_agent::config::{Args, Config};
-use landbridge_agent::monitor::MonitorArgs;
+use landbridge_agent::flows::monitor::MonitorArgs;
 use landbridge_agent::preflight;
 use landbridge_daemon::shutdown_signal;
 use tracing::{error, info};

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use landbridge_daemon::chain;
 use serde_json::{Value, json};
 
-use crate::netlink::Mac;
-use crate::node_network::host_prefix_len;
+use crate::host::netlink::Mac;
+use crate::host::node_network::host_prefix_len;
 
 /// Error codes (CNI specification 1.1.0, section 5, "Error"). Codes from 100 are specific to this plugin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

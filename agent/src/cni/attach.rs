@@ -14,9 +14,9 @@ use super::client::{STORE_TIMEOUT, TIMEOUT, connect, message, refused, request};
 use super::detach;
 use super::invocation::{NetworkConfig, Target};
 use super::namespace::{ContainerNamespace, network_error};
-use crate::netlink::{Interface, Mac, Netlink};
-use crate::node_network::{NodeNetworkError, host_prefix_len};
-use crate::sysctl;
+use crate::host::netlink::{Interface, Mac, Netlink};
+use crate::host::node_network::{NodeNetworkError, host_prefix_len};
+use crate::host::sysctl;
 
 /// Number of the routing table of a further interface in a container, without the interface's index.
 const FIRST_TABLE: u32 = 1_000;

@@ -10,8 +10,8 @@ use tonic::{Code as GrpcCode, Request, Status};
 
 use super::answer::{Answer, CniError, Code};
 use super::invocation::NetworkConfig;
-use crate::endpoint::Attachment;
-use crate::state_dir::socket_lock;
+use crate::datapath::endpoints::record::Attachment;
+use crate::datapath::state_dir::socket_lock;
 
 /// Deadline of calls that wait for the store. The runtime itself waits for minutes.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,8 +10,8 @@ use super::answer::{Answer, CniError, Code};
 use super::client::{TIMEOUT, connect, message, refused, request};
 use super::invocation::NetworkConfig;
 use super::namespace::network_error;
-use crate::endpoint::Attachment;
-use crate::netlink::Netlink;
+use crate::datapath::endpoints::record::Attachment;
+use crate::host::netlink::Netlink;
 
 /// Removes the interface of a container. Succeeds if the interface or the container no longer exists.
 pub(super) async fn del(config: &NetworkConfig, attachment: &Attachment) -> Result<Answer, CniError> {

@@ -6,7 +6,7 @@ use landbridge_kvstore_schema::NamespacedName;
 use serde::{Deserialize, Deserializer};
 
 use super::answer::{CniError, Code};
-use crate::endpoint::Attachment;
+use crate::datapath::endpoints::record::Attachment;
 
 /// Supported versions of the CNI specification, oldest first.
 pub(super) const SUPPORTED_VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];

@@ -11,8 +11,8 @@ use std::{panic, thread};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::answer::{CniError, Code};
-use crate::netlink::Netlink;
-use crate::node_network::NodeNetworkError;
+use crate::host::netlink::Netlink;
+use crate::host::node_network::NodeNetworkError;
 
 /// The network namespace of the plugin, which is the node's.
 const NODE: &str = "/proc/thread-self/ns/net";

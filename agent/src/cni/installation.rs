@@ -1,0 +1,224 @@
+//! Installs the CNI plugin and its configuration on a Kubernetes node.
+//!
+//! ```text
+//! maps are written ─► <bin dir>/landbridge-cni ─► <conf dir>/05-landbridge.conflist ─► the node becomes Ready
+//! ```
+//!
+//! The configuration comes last, so that no pod starts before its policies can be enforced. Each file is replaced
+//! atomically. Both stay when the agent stops.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use serde_json::json;
+use tokio::task::block_in_place;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::datapath::view::NodeView;
+use crate::host::files::replace;
+use crate::store::feeds::PREFIXES;
+
+const PLUGIN: &str = "landbridge-cni";
+/// containerd runs this plugin for each pod. Some nodes do not have it, such as those of k3s without Flannel.
+const LOOPBACK: &str = "loopback";
+const LOOPBACK_SUBSTITUTE: &str = r#"#!/bin/sh
+# Installed by Landbridge, because containerd needs a plugin with this name. landbridge-cni sets the interface up.
+case "$CNI_COMMAND" in
+ADD) echo '{"cniVersion": "0.3.1"}' ;;
+VERSION) echo '{"cniVersion": "0.3.1", "supportedVersions": ["0.3.1"]}' ;;
+esac
+"#;
+/// Container runtimes use the first configuration in alphabetical order.
+const CONFIGURATION: &str = "05-landbridge.conflist";
+/// Extensions of the files that container runtimes read (libcni, `ConfFiles`).
+const EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
+/// How often the files are checked. Another installation may have removed them.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Directories of the node that its container runtime reads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CniDirs {
+    pub(crate) plugins: PathBuf,
+    pub(crate) configuration: PathBuf,
+}
+
+impl CniDirs {
+    /// Installs both files when the datapath is ready for pods, and installs them again if they are gone.
+    ///
+    /// # Errors
+    /// If a file cannot be written.
+    pub(crate) async fn keep_installed(
+        self,
+        agent_socket: PathBuf,
+        mut view: NodeView,
+    ) -> anyhow::Result<()> {
+        loop {
+            let status = view.status();
+            if status.synced_feeds == PREFIXES.len() && status.is_written {
+                break;
+            }
+            view.status_changed().await;
+        }
+        // The plugin has to fit this agent, so an existing one is replaced.
+        block_in_place(|| self.install_plugin())?;
+        let mut reported = None;
+        loop {
+            if !self.plugins.join(PLUGIN).exists() {
+                block_in_place(|| self.install_plugin())?;
+            }
+            block_in_place(|| self.install_loopback())?;
+            if block_in_place(|| self.install_configuration(&agent_socket))? {
+                info!(directory = %self.configuration.display(), "installed the CNI plugin");
+            }
+            let first = self.first_configuration()?;
+            if first != reported && first.as_deref() != Some(CONFIGURATION) {
+                warn!(
+                    file = first, directory = %self.configuration.display(),
+                    "the container runtime uses another CNI configuration, because its name sorts first: remove it"
+                );
+            }
+            reported = first;
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Removes all installed files.
+    ///
+    /// # Errors
+    /// If a file cannot be removed.
+    pub(crate) fn remove(&self) -> anyhow::Result<()> {
+        let loopback = Some(self.plugins.join(LOOPBACK))
+            .filter(|path| fs::read(path).is_ok_and(|found| found == LOOPBACK_SUBSTITUTE.as_bytes()));
+        // Without the configuration, the runtime does not look for the plugin.
+        for path in
+            [self.configuration.join(CONFIGURATION), self.plugins.join(PLUGIN)].into_iter().chain(loopback)
+        {
+            match fs::remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(error).with_context(|| format!("cannot remove {}", path.display()));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies the plugin, which is beside the program of the agent.
+    fn install_plugin(&self) -> anyhow::Result<()> {
+        let source =
+            std::env::current_exe().context("cannot find the agent's program")?.with_file_name(PLUGIN);
+        let plugin = fs::read(&source).with_context(|| format!("cannot read {}", source.display()))?;
+        install(&self.plugins, PLUGIN, &plugin, 0o755)
+    }
+
+    /// Installs a substitute if the node has no loopback plugin.
+    fn install_loopback(&self) -> anyhow::Result<()> {
+        // The target of a link may be missing in this container only.
+        if self.plugins.join(LOOPBACK).symlink_metadata().is_ok() {
+            return Ok(());
+        }
+        install(&self.plugins, LOOPBACK, LOOPBACK_SUBSTITUTE.as_bytes(), 0o755)
+    }
+
+    /// Writes the configuration if it is missing or different. Returns whether it was.
+    fn install_configuration(&self, agent_socket: &Path) -> anyhow::Result<bool> {
+        let wanted = json!({
+            // For runtimes that do not know the list below (CNI 1.1.0, "Version considerations").
+            "cniVersion": "1.0.0",
+            "cniVersions": ["1.0.0", "1.1.0"],
+            "name": "landbridge",
+            "plugins": [{ "type": PLUGIN, "agentSocket": agent_socket }],
+        });
+        let wanted = format!("{wanted:#}\n");
+        let is_installed =
+            fs::read(self.configuration.join(CONFIGURATION)).is_ok_and(|now| now == wanted.as_bytes());
+        if !is_installed {
+            install(&self.configuration, CONFIGURATION, wanted.as_bytes(), 0o644)?;
+        }
+        Ok(!is_installed)
+    }
+
+    /// Returns a configuration that the container runtime would use instead of ours, unless ours is installed already.
+    ///
+    /// Multus is allowed: it calls the plugin of the next configuration.
+    pub(crate) fn obstacle(&self) -> Option<String> {
+        let first = self.first_configuration().ok()??;
+        let is_installed = self.configuration.join(CONFIGURATION).exists();
+        (!is_installed && first.as_str() < CONFIGURATION && !first.contains("multus")).then_some(first)
+    }
+
+    /// Returns the file that the container runtime uses.
+    fn first_configuration(&self) -> anyhow::Result<Option<String>> {
+        let context = || format!("cannot list {}", self.configuration.display());
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.configuration).with_context(context)? {
+            let name = PathBuf::from(entry.with_context(context)?.file_name());
+            if name.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known)) {
+                names.push(name.to_string_lossy().into_owned());
+            }
+        }
+        Ok(names.into_iter().min())
+    }
+}
+
+/// Writes a file, and its directory if it is missing.
+fn install(directory: &Path, name: &str, content: &[u8], mode: u32) -> anyhow::Result<()> {
+    let path = directory.join(name);
+    let written = fs::create_dir_all(directory).and_then(|()| replace(&path, content, mode));
+    written.with_context(|| format!("cannot write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_configuration_is_written_once_and_removed_completely() {
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = CniDirs { plugins: dir.path().join("bin"), configuration: dir.path().join("net.d") };
+        let socket = Path::new("/run/landbridge/agent.sock");
+        assert!(dirs.install_configuration(socket).unwrap());
+        assert!(!dirs.install_configuration(socket).unwrap());
+        assert_eq!(dirs.first_configuration().unwrap().as_deref(), Some(CONFIGURATION));
+        fs::write(dirs.configuration.join("00-other.conf"), "{}").unwrap();
+        fs::write(dirs.configuration.join("00-backup.conf.old"), "{}").unwrap();
+        assert_eq!(dirs.first_configuration().unwrap().as_deref(), Some("00-other.conf"));
+        dirs.remove().unwrap();
+        dirs.remove().unwrap();
+        assert!(!dirs.configuration.join(CONFIGURATION).exists());
+    }
+
+    #[test]
+    fn a_configuration_that_sorts_first_prevents_the_first_installation() {
+        let obstacle = |names: &[&str]| {
+            let dir = tempfile::tempdir().unwrap();
+            for name in names {
+                fs::write(dir.path().join(name), "{}").unwrap();
+            }
+            CniDirs { plugins: PathBuf::new(), configuration: dir.path().to_owned() }.obstacle()
+        };
+        assert_eq!(obstacle(&["05-cilium.conflist"]).as_deref(), Some("05-cilium.conflist"));
+        for names in [&[][..], &["10-aws.conflist"], &["00-multus.conf"], &["00-other.conf", CONFIGURATION]] {
+            assert_eq!(obstacle(names), None, "{names:?}");
+        }
+    }
+
+    #[test]
+    fn a_loopback_plugin_of_the_node_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = CniDirs { plugins: dir.path().join("bin"), configuration: dir.path().join("net.d") };
+        let loopback = dirs.plugins.join(LOOPBACK);
+        dirs.install_loopback().unwrap();
+        assert!(loopback.exists());
+        dirs.remove().unwrap();
+        assert!(!loopback.exists());
+        fs::write(&loopback, "of the node").unwrap();
+        dirs.install_loopback().unwrap();
+        dirs.remove().unwrap();
+        assert_eq!(fs::read_to_string(&loopback).unwrap(), "of the node");
+    }
+}

@@ -1,0 +1,375 @@
+//! The life of the node's endpoints: CNI requests, and cleanup after crashes and deleted interfaces.
+//!
+//! ```text
+//! ADD   ─► allocate ─ waits for the pod's identity ─► address and interface name
+//!       ─► activate ─ waits until the maps have the endpoint and its policy ─► packets flow
+//! CHECK ─► check
+//! DEL   ─► delete ─ waits for the next pass ─► the endpoint is in no map
+//! ```
+//!
+//! - The reconciler's task owns [`Endpoints`] and lends it the datapath, so that maps and programs keep one
+//!   writer.
+//! - An interface without programs lets every packet through. So programs are attached before the endpoint is
+//!   activated, and on deletion the interface goes first, then its programs, then the address.
+//! - Activated endpoints are on disk, see [`EndpointTable`].
+
+mod published;
+pub(crate) mod record;
+mod requests;
+mod table;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use landbridge_agent_mesh::{LocalEndpoint, Mesh};
+use landbridge_bpf_maps::Address;
+use landbridge_daemon::chain;
+use landbridge_kvstore_schema::{IpPrefix, Keyspace, LocalPod, NamespacedName};
+use tokio::task::block_in_place;
+use tracing::{info, warn};
+
+pub(crate) use self::requests::{EndpointClient, EndpointError, EndpointRequest};
+pub(crate) use self::table::{AllocateError, EndpointTable};
+
+use self::published::PublishedAddresses;
+use self::requests::{Allocation, Reply};
+use self::table::UnknownEndpoint;
+use crate::datapath::endpoints::record::{Activation, Attachment, EndpointRecord};
+use crate::datapath::writer::DatapathWriter;
+use crate::host::netlink::Netlink;
+use crate::host::pod_cidr::PodCidr;
+
+pub(crate) struct Endpoints {
+    table: EndpointTable,
+    published: PublishedAddresses,
+    /// Index of the host interface of each activated endpoint.
+    interfaces: BTreeMap<Attachment, u32>,
+    pending: Vec<PendingRequest>,
+    netlink: Arc<Netlink>,
+    policy_audit_mode: bool,
+    /// The new `PodCIDR` of the node, as long as pods have addresses of the old one.
+    next_cidr: Option<IpPrefix>,
+    /// Whether the activated endpoints changed since [`Endpoints::take_changes`].
+    is_changed: bool,
+}
+
+/// A request that waits for a change of the mesh or of the maps.
+enum PendingRequest {
+    /// Waits until the pod has an identity.
+    Allocate { attachment: Attachment, pod: NamespacedName, uid: String, reply: Reply<Allocation> },
+    /// Waits until the maps contain the endpoint.
+    Activate { attachment: Attachment, reply: Reply<()> },
+    /// Waits for the pass that deletes the endpoint from the maps.
+    Delete { reply: Reply<()> },
+}
+
+impl Endpoints {
+    /// Restores the endpoints of the previous agent.
+    ///
+    /// Programs go back to their interfaces. An endpoint without an interface is deleted.
+    ///
+    /// # Errors
+    /// If interfaces cannot be read or an endpoint cannot be deleted.
+    pub(crate) async fn restore(
+        table: EndpointTable,
+        keyspace: Keyspace,
+        netlink: Arc<Netlink>,
+        policy_audit_mode: bool,
+        datapath: &mut DatapathWriter,
+    ) -> Result<Self, EndpointError> {
+        let mut endpoints = Self {
+            published: PublishedAddresses::new(keyspace, table.cidr()),
+            table,
+            interfaces: BTreeMap::new(),
+            pending: Vec::new(),
+            netlink,
+            policy_audit_mode,
+            next_cidr: None,
+            is_changed: true,
+        };
+        endpoints.delete_without_interface(datapath).await?;
+        endpoints.delete_unfinished()?;
+        endpoints.attach_programs(datapath)?;
+        info!(endpoints = endpoints.iter().count(), "endpoints restored");
+        Ok(endpoints)
+    }
+
+    pub(crate) fn cidr(&self) -> PodCidr {
+        self.table.cidr()
+    }
+
+    /// Forgets the `PodCIDR` of the node, for the next agent.
+    pub(crate) fn forget_cidr(&self) -> Result<(), EndpointError> {
+        Ok(self.table.forget_cidr()?)
+    }
+
+    /// Refuses new endpoints because the node has another `PodCIDR` by now, or accepts them again. Returns whether that is
+    /// new.
+    pub(crate) fn set_next_cidr(&mut self, cidr: Option<IpPrefix>) -> bool {
+        std::mem::replace(&mut self.next_cidr, cidr) != cidr
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &EndpointRecord> {
+        self.table.iter()
+    }
+
+    /// Returns the index of the host interface of each activated endpoint.
+    pub(crate) const fn interfaces(&self) -> &BTreeMap<Attachment, u32> {
+        &self.interfaces
+    }
+
+    /// Updates the set of published addresses with a key that was written to or deleted from the store.
+    pub(crate) fn observe_key(&mut self, key: &str, exists: bool) {
+        self.published.update(key, exists);
+    }
+
+    /// Returns the activated endpoints by address, if they changed since the last call.
+    pub(crate) fn take_changes(&mut self) -> Option<BTreeMap<IpAddr, LocalEndpoint>> {
+        std::mem::take(&mut self.is_changed).then(|| self.activated())
+    }
+
+    fn activated(&self) -> BTreeMap<IpAddr, LocalEndpoint> {
+        let activated = self.table.iter().filter_map(|record| {
+            let activation = record.activation.as_ref()?;
+            let endpoint = LocalEndpoint {
+                interface: *self.interfaces.get(&record.attachment)?,
+                mac: activation.pod_mac,
+                host_mac: activation.host_mac,
+                id: record.id,
+                pod: record.pod(),
+                is_audited: self.policy_audit_mode,
+                is_rate_limited: activation.is_rate_limited,
+            };
+            let addresses = self.cidr().of_each_family(record.address);
+            Some(addresses.map(move |address| (address, endpoint.clone())))
+        });
+        activated.flatten().collect()
+    }
+
+    /// Executes a request, or lets it wait for [`Endpoints::answer_pending`].
+    pub(crate) async fn handle(&mut self, request: EndpointRequest, datapath: &mut DatapathWriter) {
+        // A reply is dropped if the caller has gone.
+        match request {
+            EndpointRequest::Allocate { attachment, pod, uid, reply } => {
+                self.pending.push(PendingRequest::Allocate { attachment, pod, uid, reply });
+            }
+            EndpointRequest::Activate { attachment, activation, reply } => {
+                match self.activate(&attachment, activation, datapath).await {
+                    Ok(()) => self.pending.push(PendingRequest::Activate { attachment, reply }),
+                    Err(error) => drop(reply.send(Err(error))),
+                }
+            }
+            EndpointRequest::Check { attachment, reply } => {
+                drop(reply.send(self.check(&attachment, datapath).await));
+            }
+            EndpointRequest::Delete { attachment, reply } => match self.delete(&attachment, datapath).await {
+                Ok(()) => self.pending.push(PendingRequest::Delete { reply }),
+                Err(error) => drop(reply.send(Err(error))),
+            },
+        }
+    }
+
+    /// Answers the pending requests whose condition holds. Forgets those whose caller has gone.
+    ///
+    /// Call it after a pass, or when no pass is necessary.
+    pub(crate) fn answer_pending(&mut self, mesh: &Mesh, datapath: &DatapathWriter) {
+        for request in std::mem::take(&mut self.pending) {
+            match request {
+                PendingRequest::Allocate { reply, .. } if reply.is_closed() => {}
+                PendingRequest::Activate { reply, .. } if reply.is_closed() => {}
+                // Wait for all records, because the `PodCIDR` may have changed.
+                PendingRequest::Allocate { attachment, pod, uid, reply } => {
+                    match mesh.pod(&pod).filter(|found| mesh.is_complete() && has_uid(found, &uid)) {
+                        Some(published) => {
+                            let mtu = datapath.network().pod_mtu;
+                            drop(reply.send(self.allocate(&attachment, &pod, published, mtu)));
+                        }
+                        None => self.pending.push(PendingRequest::Allocate { attachment, pod, uid, reply }),
+                    }
+                }
+                PendingRequest::Activate { attachment, reply } => {
+                    match self.is_in_maps(&attachment, datapath) {
+                        None => drop(reply.send(Err(UnknownEndpoint(attachment).into()))),
+                        Some(true) => drop(reply.send(Ok(()))),
+                        Some(false) => self.pending.push(PendingRequest::Activate { attachment, reply }),
+                    }
+                }
+                PendingRequest::Delete { reply } => drop(reply.send(Ok(()))),
+            }
+        }
+    }
+
+    fn allocate(
+        &mut self,
+        attachment: &Attachment,
+        pod: &NamespacedName,
+        published: &LocalPod,
+        mtu: u32,
+    ) -> Result<Allocation, EndpointError> {
+        if let Some(cidr) = self.next_cidr {
+            return Err(EndpointError::OldPodCidr(cidr));
+        }
+        let cidr = self.cidr();
+        // Other nodes still map a published address to the identity of the pod that had it last.
+        let is_reserved = |address: IpAddr| self.published.contains(address);
+        let identity = published.identity;
+        let record = self.table.allocate(attachment, pod, is_reserved)?;
+        info!(%pod, address = %record.address, endpoint = record.id, identity, "endpoint allocated");
+        Ok(Allocation {
+            addresses: cidr.of_each_family(record.address).collect(),
+            gateways: cidr.of_each_family(cidr.router()).collect(),
+            host_interface: record.host_interface.clone(),
+            mtu,
+            identity,
+            rate_limits: published.rate_limits,
+        })
+    }
+
+    async fn activate(
+        &mut self,
+        attachment: &Attachment,
+        activation: Activation,
+        datapath: &mut DatapathWriter,
+    ) -> Result<(), EndpointError> {
+        let record = self.table.get(attachment).ok_or_else(|| UnknownEndpoint(attachment.clone()))?;
+        let (name, id, pod) = (record.host_interface.clone(), record.id, record.pod());
+        let interface = self.netlink.existing(&name).await?;
+        // First the programs: they drop every packet until the maps have the endpoint.
+        datapath.attach_endpoint(&name)?;
+        block_in_place(|| self.table.activate(attachment, activation))?;
+        self.interfaces.insert(attachment.clone(), interface.index);
+        self.is_changed = true;
+        info!(%pod, endpoint = id, interface = name, "endpoint activated");
+        Ok(())
+    }
+
+    async fn delete(
+        &mut self,
+        attachment: &Attachment,
+        datapath: &mut DatapathWriter,
+    ) -> Result<(), EndpointError> {
+        let host_interface = match self.table.get(attachment) {
+            Some(record) => record.host_interface.clone(),
+            None => attachment.host_interface(),
+        };
+        self.netlink.remove_link(&host_interface).await?;
+        if let Some(record) = self.release(attachment, &host_interface, datapath)? {
+            info!(pod = %record.pod(), endpoint = record.id, address = %record.address, "endpoint deleted");
+        }
+        Ok(())
+    }
+
+    /// Removes the programs of an interface that is gone, and then the endpoint.
+    fn release(
+        &mut self,
+        attachment: &Attachment,
+        host_interface: &str,
+        datapath: &mut DatapathWriter,
+    ) -> Result<Option<EndpointRecord>, EndpointError> {
+        datapath.detach_endpoint(host_interface)?;
+        let record = block_in_place(|| self.table.release(attachment))?;
+        if record.is_some() {
+            self.interfaces.remove(attachment);
+            self.is_changed = true;
+        }
+        Ok(record)
+    }
+
+    async fn check(&self, attachment: &Attachment, datapath: &DatapathWriter) -> Result<(), EndpointError> {
+        let record = self.table.get(attachment).ok_or_else(|| UnknownEndpoint(attachment.clone()))?;
+        let broken = |defect| EndpointError::Broken { id: record.id, pod: record.pod(), defect };
+        if record.activation.is_none() {
+            return Err(broken("was never activated"));
+        }
+        let interface = self.netlink.interface(&record.host_interface).await?;
+        if interface.map(|interface| interface.index) != self.interfaces.get(attachment).copied() {
+            return Err(broken("has lost its interface"));
+        }
+        if !datapath.attached_endpoints()?.contains(&record.host_interface) {
+            return Err(broken("has lost its BPF programs"));
+        }
+        if self.is_in_maps(attachment, datapath) != Some(true) {
+            return Err(broken("is not in the BPF maps"));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the maps contain all addresses of an endpoint, or `None` if the endpoint is unknown.
+    ///
+    /// Its policy is then in the maps, too, because policies are written first.
+    fn is_in_maps(&self, attachment: &Attachment, datapath: &DatapathWriter) -> Option<bool> {
+        let record = self.table.get(attachment)?;
+        let interface = self.interfaces.get(attachment);
+        let has_entry = |address: IpAddr| {
+            let entry = datapath.maps().endpoints.get(&Address::from(address));
+            entry.is_some_and(|entry| entry.id == record.id && Some(&entry.interface) == interface)
+        };
+        Some(self.cidr().of_each_family(record.address).all(has_entry))
+    }
+
+    /// Deletes endpoints whose interface went with the pod, without a DEL, and finds recreated interfaces.
+    ///
+    /// # Errors
+    /// If interfaces cannot be read or an endpoint cannot be deleted.
+    pub(crate) async fn delete_without_interface(
+        &mut self,
+        datapath: &mut DatapathWriter,
+    ) -> Result<(), EndpointError> {
+        let activated: Vec<_> =
+            self.table.iter().filter(|record| record.activation.is_some()).cloned().collect();
+        for record in activated {
+            if let Some(interface) = self.netlink.interface(&record.host_interface).await? {
+                let before = self.interfaces.insert(record.attachment.clone(), interface.index);
+                if before.is_some_and(|before| before != interface.index) {
+                    datapath.attach_endpoint(&record.host_interface)?;
+                }
+                self.is_changed |= before != Some(interface.index);
+                continue;
+            }
+            warn!(
+                pod = %record.pod(), endpoint = record.id, interface = record.host_interface,
+                "interface of an endpoint is gone, deleting the endpoint"
+            );
+            self.release(&record.attachment, &record.host_interface, datapath)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes an endpoint if the previous agent ended during its ADD. Only older versions save such endpoints.
+    ///
+    /// If the CNI plugin is still running, its next request fails with [`EndpointError::Unknown`] and it
+    /// cleans up.
+    fn delete_unfinished(&mut self) -> Result<(), EndpointError> {
+        let unfinished: Vec<_> =
+            self.table.iter().filter(|record| record.activation.is_none()).cloned().collect();
+        for record in unfinished {
+            warn!(pod = %record.pod(), endpoint = record.id, "endpoint was never activated, deleting it");
+            block_in_place(|| self.table.release(&record.attachment))?;
+        }
+        Ok(())
+    }
+
+    fn attach_programs(&self, datapath: &mut DatapathWriter) -> Result<(), EndpointError> {
+        for record in self.table.iter() {
+            if let Err(error) = datapath.attach_endpoint(&record.host_interface) {
+                let error = chain(&error);
+                warn!(pod = %record.pod(), endpoint = record.id, error, "endpoint keeps its previous programs");
+            }
+        }
+        for interface in datapath.attached_endpoints()? {
+            if !self.table.iter().any(|record| record.host_interface == interface) {
+                // The programs stay and drop every packet. Without them, every packet would pass.
+                warn!(interface, "interface has no endpoint, its pod has no network: delete the pod");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a record is that of the pod with this UID, and not that of an earlier pod with the same name.
+///
+/// Manifests and some container runtimes have no UIDs.
+fn has_uid(record: &LocalPod, uid: &str) -> bool {
+    record.uid == uid || record.uid.is_empty() || uid.is_empty()
+}

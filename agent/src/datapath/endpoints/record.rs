@@ -1,0 +1,117 @@
+//! A pod's network interface on this node, as the agent stores it.
+
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::{NamespacedName, ObjectName};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::host::netlink::Mac;
+
+/// One interface of one container: what the CNI specification calls an attachment.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Attachment {
+    /// The container's id in its runtime.
+    pub(crate) container_id: String,
+    /// Name of the interface inside the container, such as `eth0`.
+    pub(crate) interface: String,
+}
+
+/// An endpoint, as stored on disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct EndpointRecord {
+    /// Number of the endpoint on this node, 1 or more.
+    pub(crate) id: u16,
+    pub(crate) attachment: Attachment,
+    /// Namespace of the pod.
+    pub(crate) namespace: ObjectName,
+    /// Name of the pod.
+    pub(crate) pod: ObjectName,
+    /// Address of the pod. The IPv6 address of a dual-stack pod follows from it, see [`PodCidr::of_each_family`].
+    ///
+    /// [`PodCidr::of_each_family`]: crate::host::pod_cidr::PodCidr::of_each_family
+    pub(crate) address: IpAddr,
+    /// Name of the host side of the veth pair.
+    pub(crate) host_interface: String,
+    /// Set once the CNI plugin has created the interface.
+    pub(crate) activation: Option<Activation>,
+}
+
+/// An interface that the CNI plugin has created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Activation {
+    /// MAC address of the pod side.
+    pub(crate) pod_mac: Mac,
+    /// MAC address of the host side.
+    pub(crate) host_mac: Mac,
+    /// File on which the pod's network namespace is mounted.
+    pub(crate) network_namespace: String,
+    /// Whether the host side limits the rate of packets to the pod.
+    #[serde(default)]
+    pub(crate) is_rate_limited: bool,
+    /// Name of the CNI network.
+    #[serde(default)]
+    pub(crate) network: String,
+}
+
+/// Prefix of the host interfaces of all pods.
+const HOST_INTERFACE_PREFIX: &str = "lb";
+
+impl Attachment {
+    /// Returns the name of the host side of the veth pair.
+    ///
+    /// It has at most 15 bytes, the kernel's limit. It never changes, so that interfaces are found again
+    /// after a crash.
+    pub(crate) fn host_interface(&self) -> String {
+        let number = self.hash().into_iter().fold(0, |number, byte| number << 8 | u64::from(byte));
+        format!("{HOST_INTERFACE_PREFIX}{number:012x}")
+    }
+
+    /// Returns the MAC address of the host side of the veth pair.
+    ///
+    /// udev replaces a random address that the kernel has chosen (`MACAddressPolicy=persistent`). The pod would then send
+    /// to the old one.
+    pub(crate) fn host_mac(&self) -> Mac {
+        const LOCAL_UNICAST: u8 = 2;
+        let mut mac = self.hash();
+        mac[0] = LOCAL_UNICAST;
+        mac
+    }
+
+    fn hash(&self) -> [u8; 6] {
+        let mut hash = Sha256::new();
+        // Neither part contains a NUL, so two attachments never hash the same bytes.
+        hash.update(self.container_id.as_bytes());
+        hash.update([0]);
+        hash.update(self.interface.as_bytes());
+        *<[u8; 32]>::from(hash.finalize()).first_chunk().expect("32 bytes are more than 6")
+    }
+}
+
+impl EndpointRecord {
+    /// Returns the name of the pod with its namespace.
+    pub(crate) fn pod(&self) -> NamespacedName {
+        NamespacedName { namespace: self.namespace.clone(), name: self.pod.clone() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_interface_names_fit_the_kernel_and_differ() {
+        let attachment = |container: &str, interface: &str| Attachment {
+            container_id: container.to_owned(),
+            interface: interface.to_owned(),
+        };
+        let name = attachment("a", "eth0").host_interface();
+        assert_eq!(name, "lb263a9a147be0", "a newer agent has to find the interfaces of an older one");
+        assert!(name.len() <= 15);
+        assert_ne!(name, attachment("ae", "th0").host_interface());
+        assert_ne!(name, attachment("a", "eth1").host_interface());
+    }
+}

@@ -1,0 +1,116 @@
+//! Requests of the CNI plugin, on their way from the node API to the reconciler's task.
+
+use std::net::IpAddr;
+
+use landbridge_bpf_loader::DatapathError;
+use landbridge_kvstore_schema::{IpPrefix, NamespacedName, RateLimits};
+use tokio::sync::{mpsc, oneshot};
+
+use super::table::{AllocateError, UnknownEndpoint};
+use crate::datapath::endpoints::record::{Activation, Attachment};
+use crate::datapath::state_dir::StateError;
+use crate::host::netlink::NetlinkError;
+
+/// Requests that wait for the reconciler. When the queue is full, callers wait.
+const QUEUE_LEN: usize = 64;
+
+/// Why a request about an endpoint failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EndpointError {
+    #[error("the agent is stopping: try again when it has started")]
+    Stopping,
+    #[error(transparent)]
+    Allocate(#[from] AllocateError),
+    #[error(transparent)]
+    Unknown(#[from] UnknownEndpoint),
+    #[error(transparent)]
+    Interface(#[from] NetlinkError),
+    #[error(transparent)]
+    Datapath(#[from] DatapathError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(
+        "the PodCIDR of the node is {0} now, and no pod can start before those with an address of the old one are gone"
+    )]
+    OldPodCidr(IpPrefix),
+    #[error("endpoint {id} of pod {pod} {defect}: delete the pod, then its controller creates a new one")]
+    Broken { id: u16, pod: NamespacedName, defect: &'static str },
+}
+
+/// Network settings of a pod's interface.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Allocation {
+    /// Addresses of the pod, one per address family of the node.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// Default gateways, in the same order.
+    pub(crate) gateways: Vec<IpAddr>,
+    /// Name that the host side of the veth pair must have.
+    pub(crate) host_interface: String,
+    /// MTU of the interface in bytes.
+    pub(crate) mtu: u32,
+    /// Security identity of the pod.
+    pub(crate) identity: u32,
+    pub(crate) rate_limits: RateLimits,
+}
+
+pub(super) type Reply<T> = oneshot::Sender<Result<T, EndpointError>>;
+
+/// One request with the channel for its reply. If the caller has gone, the reply is dropped.
+pub(crate) enum EndpointRequest {
+    Allocate { attachment: Attachment, pod: NamespacedName, uid: String, reply: Reply<Allocation> },
+    Activate { attachment: Attachment, activation: Activation, reply: Reply<()> },
+    Check { attachment: Attachment, reply: Reply<()> },
+    Delete { attachment: Attachment, reply: Reply<()> },
+}
+
+/// Sends requests about endpoints. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct EndpointClient {
+    requests: mpsc::Sender<EndpointRequest>,
+}
+
+impl EndpointClient {
+    /// Creates a client and the queue that the reconciler reads.
+    pub(crate) fn new() -> (Self, mpsc::Receiver<EndpointRequest>) {
+        let (requests, queue) = mpsc::channel(QUEUE_LEN);
+        (Self { requests }, queue)
+    }
+
+    /// Allocates an address. Waits until the pod's identity is known: the caller sets the deadline.
+    pub(crate) async fn allocate(
+        &self,
+        attachment: Attachment,
+        pod: NamespacedName,
+        uid: String,
+    ) -> Result<Allocation, EndpointError> {
+        self.send(|reply| EndpointRequest::Allocate { attachment, pod, uid, reply }).await
+    }
+
+    /// Activates an interface. Waits until the maps contain the endpoint: the caller sets the deadline.
+    pub(crate) async fn activate(
+        &self,
+        attachment: Attachment,
+        activation: Activation,
+    ) -> Result<(), EndpointError> {
+        self.send(|reply| EndpointRequest::Activate { attachment, activation, reply }).await
+    }
+
+    /// Checks that an endpoint still works.
+    ///
+    /// # Errors
+    /// [`EndpointError::Unknown`] or [`EndpointError::Broken`] if it does not.
+    pub(crate) async fn check(&self, attachment: Attachment) -> Result<(), EndpointError> {
+        self.send(|reply| EndpointRequest::Check { attachment, reply }).await
+    }
+
+    /// Deletes an endpoint, if it exists.
+    pub(crate) async fn delete(&self, attachment: Attachment) -> Result<(), EndpointError> {
+        self.send(|reply| EndpointRequest::Delete { attachment, reply }).await
+    }
+
+    async fn send<T>(&self, request: impl FnOnce(Reply<T>) -> EndpointRequest) -> Result<T, EndpointError> {
+        let (reply, response) = oneshot::channel();
+        self.requests.send(request(reply)).await.map_err(|_| EndpointError::Stopping)?;
+        response.await.unwrap_or(Err(EndpointError::Stopping))
+    }
+}

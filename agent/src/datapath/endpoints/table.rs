@@ -1,0 +1,241 @@
+//! All endpoints of the node in memory, and the activated ones on disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::NamespacedName;
+
+use crate::datapath::endpoints::record::{Activation, Attachment, EndpointRecord};
+use crate::datapath::state_dir::{StateDir, StateError};
+use crate::host::pod_cidr::PodCidr;
+
+/// Why no endpoint can be allocated.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AllocateError {
+    #[error("all addresses of the node's PodCIDR {} are taken: delete pods, or give the node a larger range", .0.first())]
+    Exhausted(PodCidr),
+    /// Does not happen in practice: a `PodCIDR` has fewer addresses.
+    #[error("all 65535 endpoint ids of the node are taken")]
+    NoFreeId,
+    #[error(
+        "interface {} of container {} belongs to pod {pod}: call DEL for it first",
+        attachment.interface, attachment.container_id
+    )]
+    OtherPod { attachment: Attachment, pod: NamespacedName },
+    /// Two attachments have the same hash.
+    #[error("another container has the host interface {0}: call ADD again with another container id")]
+    NameTaken(String),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("interface {} of container {} has no endpoint on this node: call ADD", .0.interface, .0.container_id)]
+pub(crate) struct UnknownEndpoint(pub Attachment);
+
+/// All endpoints of the node, by attachment.
+#[derive(Debug)]
+pub(crate) struct EndpointTable {
+    cidr: PodCidr,
+    state: StateDir,
+    records: BTreeMap<Attachment, EndpointRecord>,
+    /// The most recently allocated address.
+    last: Option<IpAddr>,
+}
+
+impl EndpointTable {
+    /// Reads the endpoints from disk.
+    ///
+    /// # Errors
+    /// [`StateError`].
+    pub(crate) fn load(cidr: PodCidr, state: StateDir) -> Result<Self, StateError> {
+        let mut records = state.endpoints()?;
+        records.sort_by_key(|record| record.id);
+        let records = records.into_iter().map(|record| (record.attachment.clone(), record)).collect();
+        Ok(Self { cidr, state, records, last: None })
+    }
+
+    pub(crate) fn cidr(&self) -> PodCidr {
+        self.cidr
+    }
+
+    /// See [`StateDir::forget_pod_cidr`].
+    pub(crate) fn forget_cidr(&self) -> Result<(), StateError> {
+        self.state.forget_pod_cidr()
+    }
+
+    pub(crate) fn get(&self, attachment: &Attachment) -> Option<&EndpointRecord> {
+        self.records.get(attachment)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &EndpointRecord> {
+        self.records.values()
+    }
+
+    /// Allocates an id and an address. A second call for the same attachment returns the same endpoint.
+    ///
+    /// An address for which `is_reserved` returns true is used only if no other is free.
+    ///
+    /// The endpoint is saved when it is activated. If the agent ends before, the CNI plugin removes its interface.
+    ///
+    /// # Errors
+    /// [`AllocateError`]; nothing is allocated then.
+    pub(crate) fn allocate(
+        &mut self,
+        attachment: &Attachment,
+        pod: &NamespacedName,
+        is_reserved: impl Fn(IpAddr) -> bool,
+    ) -> Result<&EndpointRecord, AllocateError> {
+        if let Some(record) = self.records.get(attachment) {
+            if record.pod() != *pod {
+                return Err(AllocateError::OtherPod { attachment: attachment.clone(), pod: record.pod() });
+            }
+            return Ok(&self.records[attachment]);
+        }
+        let host_interface = attachment.host_interface();
+        if self.iter().any(|record| record.host_interface == host_interface) {
+            return Err(AllocateError::NameTaken(host_interface));
+        }
+        let addresses: BTreeSet<_> = self.iter().map(|record| record.address).collect();
+        let ids: BTreeSet<_> = self.iter().map(|record| record.id).collect();
+        let address = self.cidr.free_address(&addresses, self.last, is_reserved);
+        let address = address.ok_or(AllocateError::Exhausted(self.cidr))?;
+        let id = (1..=u16::MAX).find(|id| !ids.contains(id)).ok_or(AllocateError::NoFreeId)?;
+        let record = EndpointRecord {
+            id,
+            attachment: attachment.clone(),
+            namespace: pod.namespace.clone(),
+            pod: pod.name.clone(),
+            address,
+            host_interface,
+            activation: None,
+        };
+        self.last = Some(address);
+        Ok(self.records.entry(attachment.clone()).or_insert(record))
+    }
+
+    /// Stores the interface of an endpoint. Does nothing for an unknown endpoint.
+    ///
+    /// # Errors
+    /// [`StateError`]; the endpoint is unchanged then.
+    pub(crate) fn activate(
+        &mut self,
+        attachment: &Attachment,
+        activation: Activation,
+    ) -> Result<(), StateError> {
+        let Some(record) = self.records.get_mut(attachment) else { return Ok(()) };
+        if record.activation.as_ref() == Some(&activation) {
+            return Ok(());
+        }
+        let activated = EndpointRecord { activation: Some(activation), ..record.clone() };
+        self.state.save_endpoint(&activated)?;
+        *record = activated;
+        Ok(())
+    }
+
+    /// Releases the id and the address of an endpoint. Returns its record if it existed.
+    ///
+    /// # Errors
+    /// [`StateError`]; the endpoint still exists then.
+    pub(crate) fn release(&mut self, attachment: &Attachment) -> Result<Option<EndpointRecord>, StateError> {
+        let Some(record) = self.records.get(attachment) else { return Ok(None) };
+        self.state.delete_endpoint(record.id)?;
+        Ok(self.records.remove(attachment))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn table(folder: &std::path::Path, cidr: &str) -> EndpointTable {
+        EndpointTable::load(crate::host::pod_cidr::tests::cidr(cidr), StateDir::open(folder).unwrap())
+            .unwrap()
+    }
+
+    fn attachment(number: u8) -> Attachment {
+        Attachment { container_id: format!("container-{number}"), interface: "eth0".to_owned() }
+    }
+
+    fn pod(number: u8) -> NamespacedName {
+        NamespacedName::new("shop", &format!("cart-{number}")).unwrap()
+    }
+
+    fn activation() -> Activation {
+        Activation {
+            pod_mac: [2; 6],
+            host_mac: [4; 6],
+            network_namespace: "/run/netns/x".to_owned(),
+            is_rate_limited: false,
+            network: "landbridge".to_owned(),
+        }
+    }
+
+    #[test]
+    fn endpoints_survive_a_restart() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut first = table(folder.path(), "10.1.2.0/24");
+        let before = first.allocate(&attachment(1), &pod(1), |_| false).unwrap().clone();
+        assert_eq!((before.id, before.address.to_string().as_str()), (1, "10.1.2.3"));
+        assert_eq!(
+            *first.allocate(&attachment(1), &pod(1), |_| false).unwrap(),
+            before,
+            "a second call returns the same endpoint"
+        );
+        first.activate(&attachment(1), activation()).unwrap();
+        first.allocate(&attachment(2), &pod(2), |_| false).unwrap();
+        first.release(&attachment(2)).unwrap().unwrap();
+        first.allocate(&attachment(3), &pod(3), |_| false).unwrap();
+        drop(first);
+
+        let second = table(folder.path(), "10.1.2.0/24");
+        let restored: Vec<_> = second.iter().cloned().collect();
+        assert_eq!(restored, [EndpointRecord { activation: Some(activation()), ..before }]);
+    }
+
+    #[test]
+    fn an_attachment_belongs_to_one_pod() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut table = table(folder.path(), "10.1.2.0/24");
+        table.allocate(&attachment(1), &pod(1), |_| false).unwrap();
+        let error = table.allocate(&attachment(1), &pod(2), |_| false).unwrap_err();
+        assert!(error.to_string().contains("belongs to pod shop/cart-1"), "{error}");
+    }
+
+    #[test]
+    fn a_full_pod_cidr_is_an_error() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut table = table(folder.path(), "10.1.2.0/29");
+        for number in 0..4 {
+            table.allocate(&attachment(number), &pod(number), |_| false).unwrap();
+        }
+        let error = table.allocate(&attachment(9), &pod(9), |_| false).unwrap_err();
+        assert!(error.to_string().contains("10.1.2.0/29"), "{error}");
+        table.release(&attachment(2)).unwrap();
+        table.allocate(&attachment(9), &pod(9), |_| false).unwrap();
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(16))]
+        /// Ids and addresses stay unique, and the disk has the same endpoints as the memory.
+        #[test]
+        fn ids_and_addresses_are_unique(calls in prop::collection::vec((any::<bool>(), 0u8..12), 1..40)) {
+            let folder = tempfile::tempdir().unwrap();
+            let mut first = table(folder.path(), "10.1.2.0/28");
+            for (allocates, number) in calls {
+                if allocates {
+                    first.allocate(&attachment(number), &pod(number), |_| false).unwrap();
+                    first.activate(&attachment(number), activation()).unwrap();
+                } else {
+                    first.release(&attachment(number)).unwrap();
+                }
+                let addresses: BTreeSet<_> = first.iter().map(|record| record.address).collect();
+                let ids: BTreeSet<_> = first.iter().map(|record| record.id).collect();
+                prop_assert_eq!((addresses.len(), ids.len()), (first.iter().count(), first.iter().count()));
+            }
+            let before: Vec<_> = first.iter().cloned().collect();
+            drop(first);
+            prop_assert_eq!(table(folder.path(), "10.1.2.0/28").iter().cloned().collect::<Vec<_>>(), before);
+        }
+    }
+}

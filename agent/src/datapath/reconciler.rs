@@ -1,0 +1,634 @@
+//! The task that keeps the node's maps and routes as the store, the local pods and the probes require.
+//!
+//! ```text
+//! feeds ── store events ──► Mesh (pure) ─── pass() ────► DatapathWriter ──► maps, routes
+//! probes ── Health ───────►  ▲
+//! node API ── requests ───► Endpoints ── activated endpoints
+//! drills ── FaultRequest ─► Faults ── until their deadlines ─► maps
+//! everyone else ── Query ─► NodeState (read-only)
+//! ```
+//!
+//! - One task owns mesh, endpoints and datapath. It handles one event at a time, and then makes a pass if
+//!   necessary.
+//! - The first pass waits until every feed has sent a complete list, so that an agent without its store keeps
+//!   the maps that it took over. One change needs no store: an endpoint that is gone leaves the maps at once.
+//! - If maps were taken over, the first pass also waits for the probes. Otherwise it would send traffic to
+//!   dead nodes.
+//! - Store events are handled in batches, and passes take at most half of the time. A flood of events makes
+//!   passes larger, not more frequent. Requests about endpoints do not wait for that.
+
+mod desired_routes;
+mod faults;
+mod progress;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use landbridge_agent_mesh::{
+    HealthCheck, LocalNode, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope, Problem,
+    Reachability, SlowStarts,
+};
+use landbridge_bpf_loader::Datapath;
+use landbridge_daemon::chain;
+use landbridge_daemon::metrics::metrics::histogram::Histogram;
+use landbridge_kvstore_client::FeedEvent;
+use landbridge_kvstore_schema::{FailoverReport, IpPrefix, Keyspace, NamespacedName};
+use tokio::sync::{mpsc, watch};
+use tokio::task::block_in_place;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, error, info, warn};
+
+use self::desired_routes::desired_routes;
+use self::progress::StoreProgress;
+use crate::datapath::endpoints::{EndpointRequest, EndpointTable, Endpoints};
+use crate::datapath::faults::{FaultRequest, Faults};
+use crate::datapath::view::{NodeState, Query, SyncStatus};
+use crate::datapath::writer::{DatapathWriter, NetworkChanged};
+use crate::health::{Health, TargetAddresses, Targets};
+use crate::host::heap;
+use crate::host::netlink::{AddressChanges, Netlink};
+use crate::host::node_network::{NodeNetwork, Uplinks};
+use crate::host::routes::{Route, RouteTable};
+use crate::store::feeds::{NumberedEvent, PREFIXES};
+
+/// Store events per batch.
+const BATCH_LEN: usize = 4096;
+/// Longest pause between two passes while events arrive.
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// A pass that computes more than single entries is followed by a pause of this many times its duration, up to [`BATCH_PAUSE`].
+const BATCH_FACTOR: u32 = 9;
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of problems in a node report.
+const MAX_REPORTED: usize = 10;
+/// Maximum number of failovers in a node report, and of services without backends in the metrics.
+const MAX_FAILOVERS: usize = 50;
+/// How often interfaces and routes are compared with the desired state.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
+/// Longest sleep while traffic is being shifted. The clock of the node may be set meanwhile.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct Reconciler {
+    mesh: Mesh,
+    endpoints: Endpoints,
+    datapath: DatapathWriter,
+    progress: StoreProgress,
+    /// The last results of the probes.
+    reachability: Arc<Reachability>,
+    /// Faults that drills inject at this node.
+    faults: Faults,
+    /// Problems that are logged and not solved yet.
+    problems: BTreeSet<Problem>,
+    /// The problems for the node report.
+    reported: Arc<[String]>,
+    /// The failovers for the node report.
+    failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
+    /// The services without backends, for the metrics.
+    without_backends: Arc<BTreeSet<NamespacedName>>,
+    /// Something changed since the last pass.
+    is_dirty: bool,
+    /// End of the pause after the last pass.
+    next_pass: Instant,
+    /// A backend, an address or a node went away since the last check of the sockets.
+    are_sockets_stale: bool,
+    inputs: Inputs,
+    outputs: Outputs,
+}
+
+/// Addresses that this node should announce. `None` before the store is read.
+pub(crate) type WantedAddresses = Option<BTreeSet<IpAddr>>;
+
+/// The load balancer addresses of this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct AddressStatus {
+    /// Addresses that the node has. `None` until they are read from the kernel.
+    pub(crate) held: Option<BTreeSet<IpAddr>>,
+    /// Wanted addresses that another machine has.
+    pub(crate) conflicts: BTreeMap<IpAddr, MacAddress>,
+}
+
+/// The health check that each port answers.
+pub(crate) type HealthChecks = BTreeMap<NonZeroU16, HealthCheck>;
+
+/// Queues and values that the reconciler reads.
+pub(crate) struct Inputs {
+    pub(crate) store_events: mpsc::Receiver<NumberedEvent>,
+    pub(crate) endpoint_requests: mpsc::Receiver<EndpointRequest>,
+    pub(crate) fault_requests: mpsc::Receiver<FaultRequest>,
+    pub(crate) queries: mpsc::Receiver<Query>,
+    /// Results of the probes.
+    pub(crate) health: watch::Receiver<Health>,
+    pub(crate) address_changes: AddressChanges,
+    pub(crate) announced: watch::Receiver<AddressStatus>,
+}
+
+/// Values that the reconciler publishes.
+pub(crate) struct Outputs {
+    pub(crate) status: watch::Sender<SyncStatus>,
+    pub(crate) probe_targets: watch::Sender<Targets>,
+    pub(crate) health_checks: watch::Sender<HealthChecks>,
+    pub(crate) announced: watch::Sender<WantedAddresses>,
+    pub(crate) slow_starts: watch::Sender<SlowStarts>,
+    /// Each new value starts a check for sockets with a stale backend.
+    pub(crate) socket_checks: watch::Sender<()>,
+    pub(crate) pass_duration: Histogram,
+}
+
+/// The node that the reconciler takes over.
+pub(crate) struct Node {
+    pub(crate) local: LocalNode,
+    pub(crate) datapath: Datapath,
+    pub(crate) endpoints: EndpointTable,
+    pub(crate) netlink: Netlink,
+    pub(crate) network: NodeNetwork,
+    pub(crate) uplinks: Uplinks,
+    pub(crate) policy_audit_mode: bool,
+    pub(crate) localhost_node_ports: bool,
+    /// Where this agent reaches the store.
+    pub(crate) store: BTreeSet<SocketAddr>,
+}
+
+impl Reconciler {
+    /// Reads maps and routes from the kernel and restores the endpoints.
+    ///
+    /// # Errors
+    /// If maps, routes or endpoints cannot be read.
+    pub(crate) async fn start(node: Node, inputs: Inputs, outputs: Outputs) -> anyhow::Result<Self> {
+        heap::configure();
+        let netlink = Arc::new(node.netlink);
+        let mut datapath =
+            DatapathWriter::new(node.datapath, Arc::clone(&netlink), node.network, node.uplinks).await?;
+        let took_over = !datapath.maps().nodes.is_empty() || !datapath.maps().services.is_empty();
+        let keyspace = Keyspace::state(node.local.cluster.clone());
+        let audit_mode = node.policy_audit_mode;
+        let endpoints =
+            Endpoints::restore(node.endpoints, keyspace, netlink, audit_mode, &mut datapath).await?;
+        let slow_starts = outputs.slow_starts.borrow().clone();
+        let mut reconciler = Self {
+            mesh: Mesh::new(node.local, datapath.maps())
+                .with_limits(datapath.limits())
+                .with_store(node.store)
+                .with_slow_starts(slow_starts)
+                .with_localhost_node_ports(node.localhost_node_ports),
+            endpoints,
+            datapath,
+            progress: StoreProgress::new(took_over),
+            reachability: Arc::default(),
+            faults: Faults::default(),
+            problems: BTreeSet::new(),
+            reported: Arc::default(),
+            failovers: Arc::default(),
+            without_backends: Arc::default(),
+            is_dirty: true,
+            next_pass: Instant::now(),
+            are_sockets_stale: true,
+            inputs,
+            outputs,
+        };
+        reconciler.update_endpoints();
+        reconciler.check_addresses().await?;
+        reconciler.pass().await;
+        Ok(reconciler)
+    }
+
+    /// Handles events until `stop`. Maps, programs and routes stay in the kernel.
+    ///
+    /// # Errors
+    /// [`NetworkChanged`].
+    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), NetworkChanged> {
+        let mut batch = Vec::with_capacity(BATCH_LEN);
+        let mut audit = interval(AUDIT_INTERVAL);
+        audit.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let wake_at = self.wake_at();
+            let inputs = &mut self.inputs;
+            let feeds_ended = inputs.store_events.is_closed() && inputs.store_events.is_empty();
+            let is_urgent = tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                Some(request) = inputs.endpoint_requests.recv() => {
+                    self.endpoints.handle(request, &mut self.datapath).await;
+                    self.update_endpoints();
+                    true
+                }
+                Some(request) = inputs.fault_requests.recv() => {
+                    self.handle_fault_request(request).await;
+                    false
+                }
+                Some(query) = inputs.queries.recv() => {
+                    query.answer(self.state());
+                    false
+                }
+                Ok(()) = inputs.health.changed() => self.update_health(),
+                Ok(()) = inputs.announced.changed() => {
+                    let conflicts = inputs.announced.borrow_and_update().conflicts.clone();
+                    self.mesh.set_address_conflicts(conflicts);
+                    // For the routes.
+                    self.mesh.recompute();
+                    self.is_dirty = true;
+                    true
+                }
+                () = inputs.address_changes.changed() => {
+                    self.check_addresses().await?;
+                    true
+                }
+                _ = inputs.store_events.recv_many(&mut batch, BATCH_LEN), if !feeds_ended => {
+                    for (feed, event) in batch.drain(..) {
+                        self.handle_store_event(feed, event);
+                    }
+                    self.notice_pod_cidr();
+                    false
+                }
+                _ = audit.tick() => {
+                    self.audit().await?;
+                    false
+                }
+                () = sleep_until(wake_at) => false,
+            };
+            self.remove_expired_faults().await;
+            self.is_dirty |= self.until_traffic_change().is_some_and(|left| left.is_zero());
+            if self.is_dirty && (is_urgent || Instant::now() >= self.next_pass) {
+                self.pass().await;
+            } else if is_urgent {
+                // The maps may already have what the request waits for.
+                self.endpoints.answer_pending(&self.mesh, &self.datapath);
+            }
+            self.publish_status();
+        }
+    }
+
+    const fn state(&self) -> NodeState<'_> {
+        NodeState { mesh: &self.mesh, endpoints: &self.endpoints, datapath: &self.datapath }
+    }
+
+    fn wake_at(&self) -> Instant {
+        let next_pass = self.is_dirty.then_some(self.next_pass);
+        // A change that is due waits for the next pass.
+        let next_shift = self.until_traffic_change().filter(|_| !self.is_dirty);
+        let next_shift = next_shift.map(|left| Instant::now() + left.min(CLOCK_INTERVAL));
+        let times = [self.progress.deadline(), next_pass, next_shift, self.next_fault_deadline()];
+        let next = times.into_iter().flatten().min();
+        next.unwrap_or_else(|| Instant::now() + AUDIT_INTERVAL)
+    }
+
+    /// Time until a share of traffic changes, by the clock of this node. `None` while passes write no maps.
+    fn until_traffic_change(&self) -> Option<Duration> {
+        let next = self.mesh.next_traffic_change().filter(|_| self.progress.is_running())?;
+        let left = next.saturating_sub(unix_millis());
+        Some(Duration::from_millis(u64::try_from(left).unwrap_or_default()))
+    }
+
+    fn handle_store_event(&mut self, feed: usize, event: FeedEvent) {
+        if let FeedEvent::Interrupted { error } = &event {
+            if self.progress.disconnected(feed) {
+                let (prefix, error) = (PREFIXES[feed], chain(error));
+                warn!(prefix, error, "store connection lost, the datapath keeps its state");
+            }
+            return;
+        }
+        if self.progress.connected(feed) {
+            info!("store connected again");
+        }
+        let now = Instant::now();
+        match event {
+            FeedEvent::Upsert(entry) => {
+                self.apply_record(&entry.key, Some(&entry.value));
+                self.progress.advance(feed, entry.mod_revision, now);
+            }
+            FeedEvent::Delete { key, revision } => {
+                self.apply_record(&key, None);
+                self.progress.advance(feed, revision, now);
+            }
+            FeedEvent::Progress { revision } => self.progress.advance(feed, revision, now),
+            FeedEvent::Synced { revision } => {
+                self.is_dirty = true;
+                if self.progress.synced(feed, revision, now) {
+                    info!(revision, "store read completely");
+                    self.first_read_completed();
+                }
+            }
+            FeedEvent::Interrupted { .. } | FeedEvent::TooManyKeys { .. } => {}
+        }
+    }
+
+    fn apply_record(&mut self, key: &str, value: Option<&[u8]>) {
+        self.endpoints.observe_key(key, value.is_some());
+        if let Err(refused) = self.mesh.apply(key, value) {
+            // If the problem lasts, the next pass logs it as a warning.
+            debug!(reason = refused.reason(), error = %refused, "record refused");
+        }
+        self.is_dirty = true;
+    }
+
+    fn first_read_completed(&mut self) {
+        self.mesh.set_complete(true);
+        if self.progress.needs_probes() {
+            // Even an empty list has to reach the prober: only then can it report that it has settled.
+            self.outputs.probe_targets.send_replace(self.probe_targets());
+        }
+    }
+
+    /// Refuses new pods while the node has another `PodCIDR` than the agent uses. Returns that range.
+    fn notice_pod_cidr(&mut self) -> Option<IpPrefix> {
+        let current = self.endpoints.cidr();
+        let node = self.mesh.own_node().filter(|_| self.mesh.is_complete());
+        let next = node.and_then(|node| current.replacement(&node.pod_cidrs().collect::<Vec<_>>()));
+        if self.endpoints.set_next_cidr(next)
+            && let Some(published) = next
+            && self.endpoints.iter().next().is_some()
+        {
+            error!(
+                current = %current.first(),
+                %published,
+                "PodCIDR of the node changed, no new pod can start: drain the node, and delete the pods of DaemonSets"
+            );
+        }
+        next
+    }
+
+    /// Follows a changed `PodCIDR` when the last pod is gone. Until then, pods have addresses from the old one.
+    ///
+    /// # Errors
+    /// [`NetworkChanged::PodCidr`]: the next agent uses the new one.
+    fn check_pod_cidr(&mut self) -> Result<(), NetworkChanged> {
+        if let Some(published) = self.notice_pod_cidr()
+            && self.endpoints.iter().next().is_none()
+        {
+            match self.endpoints.forget_cidr() {
+                Ok(()) => return Err(NetworkChanged::PodCidr(published)),
+                Err(error) => warn!(error = chain(&error), "the node keeps its PodCIDR"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes changed endpoints on to the mesh.
+    fn update_endpoints(&mut self) {
+        if let Some(endpoints) = self.endpoints.take_changes() {
+            self.mesh.set_endpoints(endpoints);
+            self.is_dirty = true;
+        }
+    }
+
+    /// Takes over the results of the probes. Returns whether a pass is urgent.
+    fn update_health(&mut self) -> bool {
+        let health = self.inputs.health.borrow_and_update();
+        let has_settled = health.settled && self.progress.probes_settled();
+        let has_changed = health.reachability != self.reachability;
+        if has_changed {
+            self.reachability = Arc::clone(&health.reachability);
+            self.mesh.set_reachability(&self.reachability);
+            self.are_sockets_stale = true;
+        }
+        self.is_dirty |= has_changed || has_settled;
+        has_changed || has_settled
+    }
+
+    /// Looks for changes by other programs: deleted interfaces, missing routes, kernel parameters.
+    ///
+    /// # Errors
+    /// [`NetworkChanged`].
+    async fn audit(&mut self) -> Result<(), NetworkChanged> {
+        self.datapath.check_overlay().await?;
+        self.datapath.check_kernel_parameters(self.endpoints.cidr().has_ipv6());
+        self.datapath.make_room_for_sockets();
+        self.check_addresses().await?;
+        self.check_pod_cidr()?;
+        let checked = self.endpoints.delete_without_interface(&mut self.datapath).await;
+        self.update_endpoints();
+        if let Err(error) = checked {
+            warn!(error = chain(&error), "endpoints not compared with interfaces");
+        }
+        match self.datapath.reload_routes().await {
+            Ok(()) if self.all_routes() != *self.datapath.routes() || self.mesh.has_old_problems() => {
+                self.is_dirty = true;
+                self.mesh.recompute();
+            }
+            Ok(()) => {}
+            Err(error) => warn!(error = chain(&error), "routes not checked"),
+        }
+        Ok(())
+    }
+
+    /// Reads the addresses of the node, which other programs may change.
+    ///
+    /// # Errors
+    /// [`NetworkChanged::Uplinks`]
+    async fn check_addresses(&mut self) -> Result<(), NetworkChanged> {
+        let has_ipv6 = self.endpoints.cidr().has_ipv6();
+        if let Some(addresses) = self.datapath.check_addresses(has_ipv6).await? {
+            self.mesh.set_node_addresses(addresses);
+            self.is_dirty |= self.mesh.needs_everything();
+        }
+        Ok(())
+    }
+
+    /// Brings maps and routes up to date.
+    async fn pass(&mut self) {
+        let begin = Instant::now();
+        self.progress.check_deadline(begin);
+        self.is_dirty = false;
+        let scope = if self.progress.is_running() {
+            let Pass { scope, nodes, .. } = block_in_place(|| self.write_maps());
+            if scope != PassScope::Entries {
+                self.update_probe_targets(scope, &nodes);
+                send_if_changed(&self.outputs.health_checks, self.mesh.health_checks());
+                send_if_changed(&self.outputs.announced, self.mesh.announced_here());
+            }
+            if !self.faults.is_empty() {
+                self.refresh_faults().await;
+            }
+            match scope {
+                PassScope::Entries => {}
+                PassScope::Parts => self.write_changed_routes(&nodes).await,
+                PassScope::Everything => self.write_all_routes().await,
+            }
+            scope
+        } else {
+            self.datapath.delete_unknown_endpoints(self.endpoints.interfaces());
+            self.write_all_routes().await;
+            PassScope::Parts
+        };
+        self.endpoints.answer_pending(&self.mesh, &self.datapath);
+        if scope == PassScope::Everything {
+            heap::trim();
+        }
+        let duration = begin.elapsed();
+        self.outputs.pass_duration.observe(duration.as_secs_f64());
+        // An immediate retry would fail again.
+        let pause = if self.datapath.has_failed_writes() { MAX_PAUSE } else { pause_after(duration, scope) };
+        self.next_pass = Instant::now() + pause;
+    }
+
+    fn write_maps(&mut self) -> Pass {
+        self.mesh.set_time(unix_millis());
+        let pass = self.mesh.pass(self.datapath.maps());
+        // A check lists the sockets of all pods, which is expensive.
+        self.are_sockets_stale |= pass.writes.iter().any(|write| self.datapath.maps().can_make_stale(write));
+        if !self.datapath.write_maps(&pass.writes) {
+            self.is_dirty = true;
+            self.mesh.recompute();
+        }
+        if std::mem::take(&mut self.are_sockets_stale) {
+            self.outputs.socket_checks.send_replace(());
+        }
+        send_if_changed(&self.outputs.slow_starts, self.mesh.slow_starts());
+        self.log_problems();
+        let failovers = || self.mesh.failovers().iter().take(MAX_FAILOVERS);
+        if failovers().ne(self.failovers.iter()) {
+            let copies = failovers().map(|(service, report)| (service.clone(), report.clone()));
+            self.failovers = Arc::new(copies.collect());
+        }
+        let without_backends = || self.mesh.services_without_backends().iter().take(MAX_FAILOVERS);
+        if without_backends().ne(self.without_backends.iter()) {
+            self.without_backends = Arc::new(without_backends().cloned().collect());
+        }
+        pass
+    }
+
+    fn log_problems(&mut self) {
+        let problems: BTreeSet<Problem> = self.mesh.problems().into_iter().collect();
+        for problem in problems.difference(&self.problems) {
+            warn!(%problem, "problem found");
+        }
+        for problem in self.problems.difference(&problems) {
+            info!(%problem, "problem solved");
+        }
+        if problems != self.problems {
+            self.reported = report_of(&problems);
+            self.problems = problems;
+        }
+    }
+
+    async fn write_all_routes(&mut self) {
+        self.datapath.write_routes(&self.all_routes(), |_, _| true).await;
+    }
+
+    /// Writes the routes to these nodes, and all that do not lead to nodes.
+    async fn write_changed_routes(&mut self, nodes: &[NodeChange]) {
+        let present: Vec<MeshNode> = nodes.iter().filter_map(|node| node.after.clone()).collect();
+        let cidrs: BTreeSet<_> =
+            nodes.iter().flat_map(NodeChange::versions).flat_map(|node| &node.pod_cidrs).collect();
+        let may_be_gone = |prefix: &IpPrefix, route: &Route| !route.is_to_node() || cidrs.contains(prefix);
+        self.datapath.write_routes(&self.routes_with(Some(&present)), may_be_gone).await;
+    }
+
+    fn all_routes(&self) -> RouteTable {
+        self.routes_with(self.mesh.is_complete().then(|| self.mesh.remote_nodes()).as_deref())
+    }
+
+    fn routes_with(&self, remote_nodes: Option<&[MeshNode]>) -> RouteTable {
+        let interfaces = self.endpoints.interfaces();
+        let pods = self.endpoints.iter();
+        let pods = pods.filter_map(|record| Some((record.address, *interfaces.get(&record.attachment)?)));
+        desired_routes(
+            self.datapath.network(),
+            self.endpoints.cidr(),
+            pods,
+            remote_nodes,
+            self.inputs.announced.borrow().held.as_ref(),
+            self.datapath.routes(),
+        )
+    }
+
+    fn update_probe_targets(&self, scope: PassScope, nodes: &[NodeChange]) {
+        if scope == PassScope::Everything {
+            send_if_changed(&self.outputs.probe_targets, self.probe_targets());
+        } else if !nodes.is_empty() {
+            self.outputs.probe_targets.send_modify(|targets| {
+                for NodeChange { name, after, .. } in nodes {
+                    targets.remove(name);
+                    targets.extend(after.as_ref().and_then(|node| self.probe_target(node)));
+                }
+            });
+        }
+    }
+
+    fn probe_targets(&self) -> Targets {
+        self.mesh.remote_nodes().iter().filter_map(|node| self.probe_target(node)).collect()
+    }
+
+    /// `None` if the node has no addresses in the IP families of this one.
+    fn probe_target(&self, node: &MeshNode) -> Option<(NodeRef, TargetAddresses)> {
+        let cidr = self.endpoints.cidr();
+        let usable = |all: &[IpAddr]| all.iter().copied().find(|address| cidr.has_family_of(*address));
+        Some((
+            node.name.clone(),
+            TargetAddresses { health: usable(&node.health)?, router: usable(&node.routers)? },
+        ))
+    }
+
+    fn publish_status(&self) {
+        let is_current = self.progress.is_running() && !self.is_dirty;
+        // A dual-stack endpoint has two entries.
+        let endpoints: BTreeSet<u16> =
+            self.datapath.maps().endpoints.values().map(|entry| entry.id).collect();
+        self.outputs.status.send_if_modified(|status| {
+            let now = SyncStatus {
+                synced_feeds: self.progress.synced_feeds(),
+                current_at: self.progress.current_at(),
+                applied_revision: self
+                    .progress
+                    .revision()
+                    .filter(|_| is_current)
+                    .unwrap_or(status.applied_revision),
+                synced_clusters: if is_current {
+                    self.mesh.synced_clusters()
+                } else {
+                    Arc::clone(&status.synced_clusters)
+                },
+                endpoints: u32::try_from(endpoints.len()).unwrap_or(u32::MAX),
+                is_written: self.progress.is_running() && !self.datapath.has_failed_writes(),
+                problems: Arc::clone(&self.reported),
+                failovers: Arc::clone(&self.failovers),
+                without_backends: Arc::clone(&self.without_backends),
+            };
+            let has_changed = *status != now;
+            *status = now;
+            has_changed
+        });
+    }
+}
+
+/// Returns how long store events wait after a pass. A series of new policies needs few passes in this way.
+fn pause_after(pass: Duration, scope: PassScope) -> Duration {
+    let for_batch =
+        if scope == PassScope::Entries { Duration::ZERO } else { (pass * BATCH_FACTOR).min(BATCH_PAUSE) };
+    pass.clamp(for_batch, MAX_PAUSE)
+}
+
+/// The time in milliseconds since 1970.
+fn unix_millis() -> i64 {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Returns the first problems as text, and how many there are besides.
+fn report_of(problems: &BTreeSet<Problem>) -> Arc<[String]> {
+    let more = problems.len().saturating_sub(MAX_REPORTED);
+    let more = (more > 0).then(|| format!("{more} more problems are in the agent's log"));
+    problems.iter().take(MAX_REPORTED).map(Problem::to_string).chain(more).collect()
+}
+
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| {
+        let has_changed = *current != value;
+        *current = value;
+        has_changed
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_passes_that_compute_whole_maps_get_a_longer_pause() {
+        let pause = |millis, scope| pause_after(Duration::from_millis(millis), scope).as_millis();
+        assert_eq!([2, 20, 200, 2000].map(|millis| pause(millis, PassScope::Parts)), [18, 50, 200, 500]);
+        assert_eq!([2, 20, 200, 2000].map(|millis| pause(millis, PassScope::Entries)), [2, 20, 200, 500]);
+    }
+}

@@ -1,0 +1,145 @@
+//! The routes that this agent needs in the kernel.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use landbridge_agent_mesh::MeshNode;
+use landbridge_kvstore_schema::IpPrefix;
+
+use crate::host::node_network::NodeNetwork;
+use crate::host::node_network::Routing;
+use crate::host::pod_cidr::PodCidr;
+use crate::host::routes::{Route, RouteTable};
+
+/// Returns a route to each pod of this node and, with tunnels, a route to each `PodCIDR` of other nodes. All other
+/// addresses of this node's `PodCIDR` are unreachable: otherwise a packet to a deleted pod would return to the network
+/// that sent it.
+///
+/// A load balancer address that this node has is routed to the overlay: the kernel answers ARP requests only for addresses
+/// behind another interface. The datapath handles packets to its services before they are routed, and the overlay drops
+/// others.
+///
+/// `pods` has the address and the host interface of each pod. `remote_nodes` and `announced` are `None` while they are not
+/// known: their routes then stay as they are in `current`.
+pub(super) fn desired_routes(
+    network: NodeNetwork,
+    cidr: PodCidr,
+    pods: impl Iterator<Item = (IpAddr, u32)>,
+    remote_nodes: Option<&[MeshNode]>,
+    announced: Option<&BTreeSet<IpAddr>>,
+    current: &RouteTable,
+) -> RouteTable {
+    let kept = |is_to_node: bool| {
+        let kept = current.iter().filter(move |(_, route)| {
+            route.interface == Some(network.overlay) && route.is_to_node() == is_to_node
+        });
+        kept.map(|(prefix, route)| (*prefix, *route))
+    };
+    let mut routes = match (network.routing, remote_nodes) {
+        // The network between the nodes has these routes.
+        (Routing::Direct, _) => RouteTable::new(),
+        (Routing::Overlay, Some(nodes)) => through_overlay(network, cidr, nodes),
+        (Routing::Overlay, None) => kept(true).collect(),
+    };
+    if let Some(announced) = announced {
+        let route = Route { interface: Some(network.overlay), source: None, mtu: None };
+        let announced = announced.iter().filter(|address| cidr.has_family_of(**address));
+        routes.extend(announced.map(|address| (IpPrefix::host(*address), route)));
+    } else {
+        routes.extend(kept(false));
+    }
+    routes.extend(cidr.prefixes().map(|prefix| (prefix, Route { interface: None, source: None, mtu: None })));
+    for (address, interface) in pods {
+        let route = Route { interface: Some(interface), source: None, mtu: None };
+        routes.extend(cidr.of_each_family(address).map(|address| (IpPrefix::host(address), route)));
+    }
+    routes
+}
+
+fn through_overlay(network: NodeNetwork, cidr: PodCidr, nodes: &[MeshNode]) -> RouteTable {
+    let router = |prefix: &IpPrefix| {
+        let mut routers = cidr.of_each_family(cidr.router());
+        routers.find(|router| router.is_ipv4() == prefix.network().is_ipv4())
+    };
+    let prefixes = nodes.iter().flat_map(|node| &node.pod_cidrs);
+    let routes = prefixes.filter_map(|prefix| {
+        // Without an address of this family, no pod of this node can send packets there.
+        let source = Some(router(prefix)?);
+        Some((*prefix, Route { interface: Some(network.overlay), source, mtu: Some(network.overlay_mtu) }))
+    });
+    routes.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use landbridge_agent_mesh::NodeRef;
+    use landbridge_kvstore_schema::{ClusterId, ClusterName, MaxClusters, ObjectName};
+
+    use super::*;
+    use crate::host::pod_cidr::tests::cidr;
+
+    const OVERLAY: u32 = 7;
+
+    fn network(routing: Routing) -> NodeNetwork {
+        NodeNetwork { overlay: OVERLAY, routing, pod_mtu: 1450, overlay_mtu: 1450, overlay_mtu4: 1450 }
+    }
+
+    fn remote_node() -> MeshNode {
+        MeshNode {
+            name: NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a2").unwrap() },
+            cluster_id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
+            underlay: [172, 30, 1, 2].into(),
+            internal: Vec::new(),
+            pod_cidrs: vec!["10.1.2.0/24".parse().unwrap(), "fd10:1:2::/64".parse().unwrap()],
+            routers: Vec::new(),
+            health: Vec::new(),
+        }
+    }
+
+    fn shown(routes: &RouteTable) -> Vec<String> {
+        let shown = |(prefix, route): (&IpPrefix, &Route)| match route.interface {
+            Some(interface) => format!("{prefix} dev {interface}"),
+            None => format!("unreachable {prefix}"),
+        };
+        routes.iter().map(shown).collect()
+    }
+
+    #[test]
+    fn routes_lead_to_local_pods_and_through_the_overlay_to_other_nodes() {
+        let nodes = [remote_node()];
+        let [v4, v6, both] = ["10.1.1.0/24", "fd10:1:1::/64", "10.1.1.0/24,fd10:1:1::/64"].map(cidr);
+        let announced = BTreeSet::from(["192.0.2.7", "2001:db8::7"].map(|ip| ip.parse().unwrap()));
+        let none = BTreeSet::new();
+        let routes_with = |routing, cidr: PodCidr, nodes, announced| {
+            let route = |interface, source| Route { interface: Some(interface), source, mtu: None };
+            let current = [
+                ("10.9.9.0/24", route(OVERLAY, Some([10, 1, 1, 1].into()))),
+                ("192.0.2.9/32", route(OVERLAY, None)),
+                ("10.1.1.9/32", route(9, None)),
+            ];
+            let current = current.map(|(prefix, route)| (prefix.parse().unwrap(), route)).into();
+            let pod = cidr.free_address(&BTreeSet::new(), None, |_| false).unwrap();
+            let pods = [(pod, 3)].into_iter();
+            shown(&desired_routes(network(routing), cidr, pods, nodes, announced, &current))
+        };
+        let routes = |routing, cidr, nodes| routes_with(routing, cidr, nodes, Some(&none));
+        let of_node = Some(&nodes[..]);
+        let [own, pod] = ["unreachable 10.1.1.0/24", "10.1.1.3/32 dev 3"];
+        assert_eq!(routes(Routing::Direct, v4, of_node), [own, pod]);
+        assert_eq!(routes(Routing::Overlay, v4, of_node), [own, pod, "10.1.2.0/24 dev 7"]);
+        let kept = [own, pod, "10.9.9.0/24 dev 7"];
+        assert_eq!(routes(Routing::Overlay, v4, None), kept, "unknown nodes keep their routes");
+        let [own6, pod6, there6] =
+            ["unreachable fd10:1:1::/64", "fd10:1:1::3/128 dev 3", "fd10:1:2::/64 dev 7"];
+        assert_eq!(routes(Routing::Overlay, v6, of_node), [own6, pod6, there6]);
+        assert_eq!(
+            routes(Routing::Overlay, both, of_node),
+            [own, pod, "10.1.2.0/24 dev 7", own6, pod6, there6]
+        );
+        let of_load_balancers = |announced| routes_with(Routing::Direct, v4, of_node, announced);
+        assert_eq!(of_load_balancers(Some(&announced)), [own, pod, "192.0.2.7/32 dev 7"]);
+        assert_eq!(of_load_balancers(None), [own, pod, "192.0.2.9/32 dev 7"]);
+    }
+}

@@ -1,0 +1,78 @@
+//! Injects and ends the faults of drills.
+
+use std::time::Duration;
+
+use landbridge_daemon::chain;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::Reconciler;
+use crate::datapath::faults::{FaultError, FaultRequest, WantedFault, boot_time};
+
+impl Reconciler {
+    pub(super) async fn handle_fault_request(&mut self, request: FaultRequest) {
+        // A reply is dropped if the caller has gone.
+        match request {
+            FaultRequest::Inject { fault, lease, reply } => {
+                let injected = self.inject(*fault, lease).await;
+                drop(reply.send(injected));
+            }
+            FaultRequest::Remove { id, reply } => {
+                let removed = self.faults.remove(&id);
+                if removed {
+                    info!(id, "fault of a drill removed");
+                    self.refresh_faults().await;
+                }
+                let _ = reply.send(removed);
+            }
+            FaultRequest::List { reply } => drop(reply.send(self.faults.list(boot_time()))),
+        }
+    }
+
+    async fn inject(&mut self, fault: WantedFault, lease: Option<Duration>) -> Result<(), FaultError> {
+        if !self.progress.is_running() {
+            return Err(FaultError::NotRunning);
+        }
+        self.mesh.fault_targets(&fault.part)?;
+        let Some(lease) = lease else { return Ok(()) };
+        let before = self.faults.clone();
+        let id = fault.request.id.clone();
+        let is_new = !before.contains(&id);
+        self.faults.insert(fault, boot_time() + lease)?;
+        if let Err(error) = self.write_faults().await {
+            self.faults = before;
+            self.refresh_faults().await;
+            return Err(error);
+        }
+        if is_new {
+            warn!(id, "a drill injects a fault into the packets to or from other nodes");
+        }
+        Ok(())
+    }
+
+    /// Removes faults whose lease has ended.
+    pub(super) async fn remove_expired_faults(&mut self) {
+        if self.faults.remove_expired(boot_time()) {
+            info!("fault of a drill ended with its lease");
+            self.refresh_faults().await;
+        }
+    }
+
+    /// Brings the maps up to date with the faults and the mesh. In any case, the faults end at their deadlines.
+    pub(super) async fn refresh_faults(&mut self) {
+        if let Err(error) = self.write_faults().await {
+            warn!(error = chain(&error), "faults of a drill not up to date");
+        }
+    }
+
+    /// When the next fault ends.
+    pub(super) fn next_fault_deadline(&self) -> Option<Instant> {
+        let deadline = self.faults.next_deadline()?;
+        Some(Instant::now() + deadline.saturating_sub(boot_time()))
+    }
+
+    async fn write_faults(&mut self) -> Result<(), FaultError> {
+        let maps = self.faults.maps(&self.mesh);
+        self.datapath.write_faults(maps).await
+    }
+}

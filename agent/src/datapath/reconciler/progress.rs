@@ -1,0 +1,209 @@
+//! How far the agent has read its store, and when the first pass may start.
+//!
+//! ```text
+//! Reading ── every feed is synced ──┬── maps were empty ─────────────────────────────────► Running
+//!                                   └── maps were taken over ─► Probing ─ probes, or 3 s ──► Running
+//! ```
+//!
+//! Pure: time is an argument.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::store::feeds::PREFIXES;
+
+/// Longest wait for the first probe results. An unreachable node is detected after 1.65 s.
+const PROBING_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug)]
+pub(super) struct StoreProgress {
+    feeds: [Option<Position>; PREFIXES.len()],
+    /// Feeds without a connection to the store.
+    disconnected: BTreeSet<usize>,
+    phase: Phase,
+}
+
+/// Position of a feed that has sent its first complete list.
+#[derive(Clone, Copy, Debug)]
+struct Position {
+    /// The feed has sent every change up to this revision.
+    revision: i64,
+    /// When it did.
+    at: Instant,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// A feed has not sent its first complete list yet. `took_over`: the maps have content of a previous
+    /// agent.
+    Reading { took_over: bool },
+    /// Every feed is synced, and the first results of the probes are missing.
+    Probing { deadline: Instant },
+    /// Passes write maps.
+    Running,
+}
+
+impl StoreProgress {
+    pub(super) const fn new(took_over: bool) -> Self {
+        let phase = Phase::Reading { took_over };
+        Self { feeds: [None; PREFIXES.len()], disconnected: BTreeSet::new(), phase }
+    }
+
+    /// Records a lost connection. Returns true if all feeds had one before.
+    pub(super) fn disconnected(&mut self, feed: usize) -> bool {
+        let is_first = self.disconnected.is_empty();
+        self.disconnected.insert(feed);
+        is_first
+    }
+
+    /// Records that a feed has a connection. Returns true if it was the last one without.
+    pub(super) fn connected(&mut self, feed: usize) -> bool {
+        self.disconnected.remove(&feed) && self.disconnected.is_empty()
+    }
+
+    /// Moves a feed forward to `revision`. Before its first complete list, a feed has no position.
+    pub(super) fn advance(&mut self, feed: usize, revision: i64, now: Instant) {
+        if let Some(position) = &mut self.feeds[feed] {
+            *position = Position { revision: revision.max(position.revision), at: now };
+        }
+    }
+
+    /// Records a complete list. Returns true if it completes the first read of all feeds.
+    pub(super) fn synced(&mut self, feed: usize, revision: i64, now: Instant) -> bool {
+        // Not the maximum: a store that was restored from a backup continues at an earlier revision.
+        self.feeds[feed] = Some(Position { revision, at: now });
+        let Phase::Reading { took_over } = self.phase else { return false };
+        if self.feeds.iter().any(Option::is_none) {
+            return false;
+        }
+        self.phase = if took_over {
+            Phase::Probing { deadline: now + PROBING_TIMEOUT }
+        } else {
+            // Probes travel through the datapath, so they start after the first pass.
+            Phase::Running
+        };
+        true
+    }
+
+    /// Returns whether the first pass waits for the results of the probes.
+    pub(super) const fn needs_probes(&self) -> bool {
+        matches!(self.phase, Phase::Probing { .. })
+    }
+
+    /// Ends the wait for the probes. Returns whether there was one.
+    pub(super) fn probes_settled(&mut self) -> bool {
+        let needed = self.needs_probes();
+        if needed {
+            self.phase = Phase::Running;
+        }
+        needed
+    }
+
+    /// Ends the wait for the probes if it has lasted too long.
+    pub(super) fn check_deadline(&mut self, now: Instant) {
+        if self.deadline().is_some_and(|deadline| deadline <= now) {
+            self.phase = Phase::Running;
+        }
+    }
+
+    /// Returns when the wait for the probes ends.
+    pub(super) const fn deadline(&self) -> Option<Instant> {
+        match self.phase {
+            Phase::Probing { deadline } => Some(deadline),
+            Phase::Reading { .. } | Phase::Running => None,
+        }
+    }
+
+    /// Returns whether passes may write maps.
+    pub(super) fn is_running(&self) -> bool {
+        self.phase == Phase::Running
+    }
+
+    pub(super) fn synced_feeds(&self) -> usize {
+        self.feeds.iter().flatten().count()
+    }
+
+    /// Returns the revision up to which every feed has sent every change, once all feeds are synced.
+    pub(super) fn revision(&self) -> Option<i64> {
+        self.oldest(|position| position.revision)
+    }
+
+    /// Returns when the feed that lags most was last up to date, once all feeds are synced.
+    pub(super) fn current_at(&self) -> Option<Instant> {
+        self.oldest(|position| position.at)
+    }
+
+    fn oldest<T: Ord>(&self, value: impl Fn(&Position) -> T) -> Option<T> {
+        let all: Option<Vec<T>> = self.feeds.iter().map(|feed| feed.as_ref().map(&value)).collect();
+        all?.into_iter().min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LAST: usize = PREFIXES.len() - 1;
+
+    /// Syncs all feeds but the last.
+    fn nearly_synced(took_over: bool, now: Instant) -> StoreProgress {
+        let mut progress = StoreProgress::new(took_over);
+        for feed in 0..LAST {
+            assert!(!progress.synced(feed, 10, now));
+        }
+        progress
+    }
+
+    #[test]
+    fn the_first_pass_waits_for_every_feed() {
+        let now = Instant::now();
+        let mut progress = nearly_synced(false, now);
+        assert_eq!(
+            (progress.is_running(), progress.revision(), progress.synced_feeds()),
+            (false, None, LAST)
+        );
+        assert!(progress.synced(LAST, 12, now));
+        assert_eq!((progress.is_running(), progress.revision()), (true, Some(10)));
+        assert!(!progress.synced(LAST, 13, now), "only the first read starts the passes");
+    }
+
+    #[test]
+    fn where_maps_were_taken_over_the_first_pass_waits_for_probes_but_not_for_ever() {
+        let now = Instant::now();
+        let mut progress = nearly_synced(true, now);
+        assert!(!progress.probes_settled(), "probes do not replace the store");
+        assert!(progress.synced(LAST, 12, now));
+        assert!(!progress.is_running() && progress.needs_probes());
+        progress.check_deadline(now + PROBING_TIMEOUT / 2);
+        assert!(!progress.is_running());
+        progress.check_deadline(now + PROBING_TIMEOUT);
+        assert!(progress.is_running());
+
+        let mut progress = nearly_synced(true, now);
+        progress.synced(LAST, 12, now);
+        assert!(progress.probes_settled() && progress.is_running());
+    }
+
+    #[test]
+    fn a_restored_store_continues_at_an_earlier_revision() {
+        let now = Instant::now();
+        let mut progress = nearly_synced(false, now);
+        progress.advance(LAST, 5, now);
+        assert_eq!(progress.revision(), None, "a feed has no position before its first list");
+        progress.synced(LAST, 12, now);
+        (0..=LAST).for_each(|feed| progress.advance(feed, 20, now));
+        (0..=LAST).for_each(|feed| progress.advance(feed, 15, now));
+        assert_eq!(progress.revision(), Some(20));
+        progress.synced(0, 3, now);
+        assert_eq!(progress.revision(), Some(3));
+    }
+
+    #[test]
+    fn an_outage_starts_with_the_first_feed_and_ends_with_the_last() {
+        let mut progress = StoreProgress::new(false);
+        assert!(progress.disconnected(0) && !progress.disconnected(1));
+        assert!(!progress.connected(0) && progress.connected(1) && !progress.connected(1));
+    }
+}

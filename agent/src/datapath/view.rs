@@ -1,0 +1,293 @@
+//! Read-only view of the node's state, for the monitor, the node API, the node report and the socket checks.
+//!
+//! ```text
+//! NodeView ── Query ──► reconciler's task: Query::answer(&NodeState) ──► reply
+//!     ▲─────────────── SyncStatus ──────────────┘
+//! ```
+//!
+//! The reconciler's task owns the state and answers queries between two passes. A query borrows the state, so
+//! that it cannot change it.
+
+mod kernel_maps;
+mod map_entries;
+pub(crate) mod protocol;
+mod trace;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use landbridge_agent_api::maps::ListResponse;
+use landbridge_agent_mesh::{
+    AddressName, Arrival, Departure, FirstPacket, Mesh, MeshNode, PolicyExplanation, PolicyLookup, Question,
+    ServiceAddressError,
+};
+use landbridge_bpf_loader::DatapathError;
+use landbridge_bpf_maps::{Address, ServiceKey, SocketTranslation};
+use landbridge_kvstore_schema::{ClusterName, FailoverReport, Labels, NamespacedName};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
+
+use crate::datapath::endpoints::Endpoints;
+use crate::datapath::endpoints::record::EndpointRecord;
+use crate::datapath::writer::{DatapathStats, DatapathWriter};
+
+pub(crate) use self::map_entries::{About, MapQuery};
+pub(crate) use self::trace::Reception;
+
+/// Queries that wait for the reconciler. When the queue is full, callers wait.
+const QUEUE_LEN: usize = 64;
+
+/// How far the maps reflect the store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SyncStatus {
+    /// Store prefixes that were read completely, of all in [`PREFIXES`](crate::store::feeds::PREFIXES).
+    pub(crate) synced_feeds: usize,
+    /// When every feed was last known to be up to date. `None` before all were synced.
+    pub(crate) current_at: Option<Instant>,
+    /// Store revision that the maps reflect; 0 before the first pass.
+    pub(crate) applied_revision: i64,
+    /// Remote clusters whose records are all in the maps.
+    pub(crate) synced_clusters: Arc<[ClusterName]>,
+    /// Number of endpoints in the maps.
+    pub(crate) endpoints: u32,
+    /// Whether the last pass wrote everything.
+    pub(crate) is_written: bool,
+    /// The first problems of the last pass, one sentence each.
+    pub(crate) problems: Arc<[String]>,
+    /// The first of [`Mesh::failovers`](landbridge_agent_mesh::Mesh::failovers).
+    pub(crate) failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
+    /// The first of [`Mesh::services_without_backends`](landbridge_agent_mesh::Mesh::services_without_backends).
+    pub(crate) without_backends: Arc<BTreeSet<NamespacedName>>,
+}
+
+/// Why a query has no answer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QueryError {
+    #[error("the agent is stopping: try again when it has started")]
+    Stopping,
+    #[error(transparent)]
+    Datapath(#[from] DatapathError),
+}
+
+/// An endpoint with its current identity.
+#[derive(Clone, Debug)]
+pub(crate) struct EndpointStatus {
+    pub(crate) record: EndpointRecord,
+    /// Security identity: the one in the maps, or before that the published one.
+    pub(crate) identity: Option<u32>,
+}
+
+/// Addresses and identities to name, and packets to explain.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NameQuery {
+    pub(crate) addresses: BTreeSet<IpAddr>,
+    pub(crate) identities: BTreeSet<u32>,
+    /// Addresses whose identity is not known.
+    pub(crate) unidentified: BTreeSet<IpAddr>,
+    pub(crate) policies: BTreeSet<PolicyLookup>,
+}
+
+/// Answer to a [`NameQuery`], without what is unknown.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Names {
+    pub(crate) addresses: BTreeMap<IpAddr, AddressName>,
+    pub(crate) identities: BTreeMap<IpAddr, u32>,
+    pub(crate) labels: BTreeMap<u32, Labels>,
+    pub(crate) policies: BTreeMap<PolicyLookup, PolicyExplanation>,
+}
+
+/// A socket that is connected to a backend of a service.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServiceConnection {
+    /// IP protocol number.
+    pub(crate) protocol: u8,
+    pub(crate) translation: SocketTranslation,
+}
+
+/// Where clients call a service, or why they cannot.
+type ServiceAddress = Result<SocketAddr, ServiceAddressError>;
+
+type Reply<T> = oneshot::Sender<Result<T, QueryError>>;
+
+/// One query with the channel for its answer.
+pub(crate) enum Query {
+    Endpoints { reply: Reply<Vec<EndpointStatus>> },
+    Names { query: NameQuery, reply: Reply<Names> },
+    ClusterNodes { reply: Reply<Vec<MeshNode>> },
+    NodeLabels { reply: Reply<Labels> },
+    DatapathStats { reply: Reply<DatapathStats> },
+    StaleConnections { connections: Vec<ServiceConnection>, reply: Reply<Vec<bool>> },
+    ServiceAddress { service: NamespacedName, port: u16, reply: Reply<ServiceAddress> },
+    Depart { question: Box<Question>, reply: Reply<Departure> },
+    Arrive { packet: FirstPacket, arrival: Arrival, reply: Reply<Reception> },
+    MapEntries { query: Box<MapQuery>, reply: Reply<ListResponse> },
+}
+
+/// The state that queries read.
+#[derive(Clone, Copy)]
+pub(crate) struct NodeState<'a> {
+    pub(crate) mesh: &'a Mesh,
+    pub(crate) endpoints: &'a Endpoints,
+    pub(crate) datapath: &'a DatapathWriter,
+}
+
+/// Sends queries and reads the [`SyncStatus`]. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeView {
+    queries: mpsc::Sender<Query>,
+    status: watch::Receiver<SyncStatus>,
+}
+
+impl NodeView {
+    /// Creates a view and the queue that the reconciler reads.
+    pub(crate) fn new(status: watch::Receiver<SyncStatus>) -> (Self, mpsc::Receiver<Query>) {
+        let (queries, queue) = mpsc::channel(QUEUE_LEN);
+        (Self { queries, status }, queue)
+    }
+
+    pub(crate) fn status(&self) -> SyncStatus {
+        self.status.borrow().clone()
+    }
+
+    /// Waits until the status changes. Never returns after the reconciler has ended.
+    pub(crate) async fn status_changed(&mut self) {
+        if self.status.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    pub(crate) async fn endpoints(&self) -> Result<Vec<EndpointStatus>, QueryError> {
+        self.send(|reply| Query::Endpoints { reply }).await
+    }
+
+    /// Returns the names of addresses, and the policies that decide about packets.
+    pub(crate) async fn names(&self, query: NameQuery) -> Result<Names, QueryError> {
+        self.send(|reply| Query::Names { query, reply }).await
+    }
+
+    /// Returns the nodes of this cluster, including this node.
+    pub(crate) async fn cluster_nodes(&self) -> Result<Vec<MeshNode>, QueryError> {
+        self.send(|reply| Query::ClusterNodes { reply }).await
+    }
+
+    /// Returns the labels of this node.
+    pub(crate) async fn node_labels(&self) -> Result<Labels, QueryError> {
+        self.send(|reply| Query::NodeLabels { reply }).await
+    }
+
+    pub(crate) async fn datapath_stats(&self) -> Result<DatapathStats, QueryError> {
+        self.send(|reply| Query::DatapathStats { reply }).await
+    }
+
+    /// Returns for each connection whether its backend is gone or on a lost node.
+    pub(crate) async fn stale_connections(
+        &self,
+        connections: Vec<ServiceConnection>,
+    ) -> Result<Vec<bool>, QueryError> {
+        self.send(|reply| Query::StaleConnections { connections, reply }).await
+    }
+
+    /// Returns the cluster IP and a TCP port of a service. `port` is 0 for the only one.
+    pub(crate) async fn service_address(
+        &self,
+        service: NamespacedName,
+        port: u16,
+    ) -> Result<ServiceAddress, QueryError> {
+        self.send(|reply| Query::ServiceAddress { service, port, reply }).await
+    }
+
+    /// Follows a connection from a sender on this node to the way out.
+    pub(crate) async fn depart(&self, question: Question) -> Result<Departure, QueryError> {
+        let question = Box::new(question);
+        self.send(|reply| Query::Depart { question, reply }).await
+    }
+
+    /// Follows a connection from its arrival at this node to the receiver.
+    pub(crate) async fn arrive(
+        &self,
+        packet: FirstPacket,
+        arrival: Arrival,
+    ) -> Result<Reception, QueryError> {
+        self.send(|reply| Query::Arrive { packet, arrival, reply }).await
+    }
+
+    /// Returns entries of a BPF map.
+    pub(crate) async fn map_entries(&self, query: MapQuery) -> Result<ListResponse, QueryError> {
+        let query = Box::new(query);
+        self.send(|reply| Query::MapEntries { query, reply }).await
+    }
+
+    async fn send<T>(&self, query: impl FnOnce(Reply<T>) -> Query) -> Result<T, QueryError> {
+        let (reply, answer) = oneshot::channel();
+        self.queries.send(query(reply)).await.map_err(|_| QueryError::Stopping)?;
+        answer.await.unwrap_or(Err(QueryError::Stopping))
+    }
+}
+
+impl Query {
+    pub(crate) fn answer(self, state: NodeState<'_>) {
+        // An answer is dropped if the caller has gone.
+        match self {
+            Self::Endpoints { reply } => drop(reply.send(Ok(state.endpoints()))),
+            Self::Names { query, reply } => drop(reply.send(Ok(state.names(query)))),
+            Self::ClusterNodes { reply } => drop(reply.send(Ok(state.mesh.cluster_nodes()))),
+            Self::NodeLabels { reply } => drop(reply.send(Ok(state.mesh.node_labels()))),
+            Self::DatapathStats { reply } => {
+                drop(reply.send(state.datapath.stats().map_err(QueryError::from)));
+            }
+            Self::StaleConnections { connections, reply } => {
+                drop(reply.send(Ok(state.stale_connections(&connections))));
+            }
+            Self::ServiceAddress { service, port, reply } => {
+                drop(reply.send(Ok(state.mesh.service_address(&service, port))));
+            }
+            Self::Depart { question, reply } => drop(reply.send(state.depart(&question))),
+            Self::Arrive { packet, arrival, reply } => drop(reply.send(state.arrive(&packet, arrival))),
+            Self::MapEntries { query, reply } => drop(reply.send(state.map_entries(&query))),
+        }
+    }
+}
+
+impl NodeState<'_> {
+    fn endpoints(self) -> Vec<EndpointStatus> {
+        let identity = |record: &EndpointRecord| {
+            let entry = self.datapath.maps().endpoints.get(&Address::from(record.address));
+            let in_maps = entry.filter(|entry| entry.id == record.id).map(|entry| entry.identity);
+            in_maps.or_else(|| self.mesh.pod(&record.pod()).map(|pod| pod.identity))
+        };
+        let endpoints = self.endpoints.iter();
+        endpoints
+            .map(|record| EndpointStatus { record: record.clone(), identity: identity(record) })
+            .collect()
+    }
+
+    fn names(self, query: NameQuery) -> Names {
+        let explain = |question| Some((question, self.mesh.explain_policy(&question)?));
+        let labels = |identity: u32| Some((identity, self.mesh.identity_labels(identity)?.clone()));
+        let identity = |address: IpAddr| {
+            let entry = self.datapath.maps().ipcache.get(&Address::from(address))?;
+            Some((address, entry.identity))
+        };
+        let identities: BTreeMap<_, _> = query.unidentified.into_iter().filter_map(identity).collect();
+        let labelled: BTreeSet<u32> = identities.values().copied().chain(query.identities).collect();
+        Names {
+            addresses: self.mesh.address_names(&query.addresses),
+            identities,
+            labels: labelled.into_iter().filter_map(labels).collect(),
+            policies: query.policies.into_iter().filter_map(explain).collect(),
+        }
+    }
+
+    fn stale_connections(self, connections: &[ServiceConnection]) -> Vec<bool> {
+        let lost = self.mesh.lost_nodes();
+        let is_stale = |connection: &ServiceConnection| {
+            let SocketTranslation { service: address, service_port: port, backend, backend_port } =
+                connection.translation;
+            let protocol = connection.protocol;
+            let service = ServiceKey { address, port, protocol, scope: ServiceKey::INTERNAL };
+            self.datapath.maps().is_stale(&service, backend, backend_port, &lost)
+        };
+        connections.iter().map(is_stale).collect()
+    }
+}

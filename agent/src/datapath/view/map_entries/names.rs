@@ -1,0 +1,138 @@
+//! Names for the numbers in BPF maps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_agent_mesh::{AddressName, MapContents, Mesh};
+use landbridge_bpf_maps::{Address, CidrKey, IPV4_PREFIX_BITS, PeerKind, PolicyKey, identity};
+use landbridge_kvstore_schema::{CLUSTER_LABEL, Labels, NumericIdentity};
+
+use crate::datapath::view::protocol::protocol_name;
+
+/// Names of addresses.
+pub(super) struct Names(BTreeMap<IpAddr, AddressName>);
+
+impl Names {
+    pub(super) fn of(mesh: &Mesh, addresses: impl Iterator<Item = Address>) -> Self {
+        let addresses: BTreeSet<IpAddr> = addresses.map(IpAddr::from).collect();
+        Self(mesh.address_names(&addresses))
+    }
+
+    pub(super) fn get(&self, address: Address) -> Option<String> {
+        Some(match self.0.get(&address.into())? {
+            AddressName::Pod { cluster, pod } => format!("{cluster}/{}", pod.as_ref()?),
+            AddressName::Node(node) => node.to_string(),
+            AddressName::Service(service) => service.to_string(),
+            AddressName::Range(_) => return None,
+        })
+    }
+}
+
+/// The CIDRs of policies, by the identities that this node has given them.
+pub(super) struct CidrNames(BTreeMap<u32, CidrKey>);
+
+impl CidrNames {
+    pub(super) fn of(maps: &MapContents) -> Self {
+        let ranges = maps.cidrs.iter().chain(&maps.ip_blocks);
+        let local = ranges.filter(|(_, entry)| entry.identity >= identity::FIRST_LOCAL);
+        Self(local.map(|(range, entry)| (entry.identity, *range)).collect())
+    }
+}
+
+pub(super) fn range(CidrKey { prefix_len, address }: &CidrKey) -> String {
+    let len = if address.is_ipv4() { prefix_len.saturating_sub(IPV4_PREFIX_BITS) } else { *prefix_len };
+    format!("{}/{len}", IpAddr::from(*address))
+}
+
+/// Returns the labels of an identity, without their source.
+pub(super) fn labels(mesh: &Mesh, number: u32) -> String {
+    if let Some(reserved) = NumericIdentity(number).reserved_label() {
+        return format!("reserved:{reserved}");
+    }
+    let labels = mesh.identity_labels(number);
+    let labels = labels.into_iter().flat_map(Labels::iter);
+    labels.map(|label| format!("{}={}", label.key(), label.value())).collect::<Vec<_>>().join(",")
+}
+
+/// Describes the other side of a rule.
+pub(super) fn peer(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> String {
+    const IDENTITY: u8 = PeerKind::Identity as u8;
+    const CLUSTER: u8 = PeerKind::Cluster as u8;
+    const MESH: u8 = PeerKind::Mesh as u8;
+    match key.kind {
+        CLUSTER => format!("all pods of cluster {}", mesh.cluster_name(key.peer)),
+        MESH => "all pods of all clusters".to_owned(),
+        IDENTITY => match key.peer {
+            identity::HOST => "this node".to_owned(),
+            identity::WORLD => "addresses outside of the mesh".to_owned(),
+            identity::REMOTE_NODE => "other nodes".to_owned(),
+            number => match ranges.0.get(&number) {
+                Some(cidr) => range(cidr),
+                None => pods(mesh, number),
+            },
+        },
+        _ => "everyone".to_owned(),
+    }
+}
+
+/// Describes the pods with an identity, such as `app=web in shop of cluster a`.
+fn pods(mesh: &Mesh, number: u32) -> String {
+    const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
+    let Some(labels) = mesh.identity_labels(number) else { return format!("identity {number}") };
+    let value = |key| labels.get(key).map(|label| label.value().to_owned()).unwrap_or_default();
+    // The others describe the namespace and the service account.
+    let own = labels
+        .iter()
+        .filter(|label| !label.key().starts_with("io.cilium.k8s.") && label.key() != NAMESPACE_LABEL);
+    let own: Vec<_> = own.map(|label| format!("{}={}", label.key(), label.value())).collect();
+    let own = if own.is_empty() { "pods without labels".to_owned() } else { own.join(",") };
+    format!("{own} in {} of cluster {}", value(NAMESPACE_LABEL), value(CLUSTER_LABEL))
+}
+
+/// Describes the ports of a rule, such as `80/TCP`.
+pub(super) fn ports(key: &PolicyKey) -> String {
+    const ICMP: [u8; 2] = [1, 58];
+    let protocol = protocol_name(key.protocol);
+    let first = u16::from_be_bytes(key.port);
+    match (key.protocol, key.port_prefix_len) {
+        (0, _) => "all".to_owned(),
+        (number, PolicyKey::ONE_PORT) if ICMP.contains(&number) => format!("{protocol} type {first}"),
+        (number, 0) if ICMP.contains(&number) => format!("all {protocol}"),
+        (_, 0) => format!("all {protocol} ports"),
+        (_, PolicyKey::ONE_PORT) => format!("{first}/{protocol}"),
+        (_, len) => format!("{first}-{}/{protocol}", first | u16::MAX.checked_shr(len.into()).unwrap_or(0)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_are_numbers_ranges_or_all() {
+        let key = |protocol, port: u16, port_prefix_len| PolicyKey {
+            protocol,
+            port: port.to_be_bytes(),
+            port_prefix_len,
+            ..PolicyKey::default()
+        };
+        for (key, expected) in [
+            (key(0, 0, 0), "all"),
+            (key(17, 0, 0), "all UDP ports"),
+            (key(6, 80, 16), "80/TCP"),
+            (key(6, 8080, 12), "8080-8095/TCP"),
+            (key(1, 8, 16), "ICMPv4 type 8"),
+        ] {
+            assert_eq!(ports(&key), expected);
+        }
+    }
+
+    #[test]
+    fn ranges_are_cidrs_of_their_family() {
+        let key = |prefix_len, address| CidrKey { prefix_len, address };
+        assert_eq!(range(&key(104, Address::from_ipv4([10, 0, 0, 0]))), "10.0.0.0/8");
+        let mut ipv6 = [0; 16];
+        ipv6[0] = 0xfd;
+        assert_eq!(range(&key(8, Address(ipv6))), "fd00::/8");
+    }
+}

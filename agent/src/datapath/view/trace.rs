@@ -1,0 +1,60 @@
+//! Follows connections with the BPF maps of this node.
+
+use std::path::PathBuf;
+
+use landbridge_agent_mesh::{AddressName, Arrival, Departure, FirstPacket, Question, Step, StepKind};
+use landbridge_bpf_maps::{ConnectionKey, Direction};
+use landbridge_kvstore_schema::NamespacedName;
+
+use super::kernel_maps::KernelMaps;
+use super::{NodeState, QueryError};
+use crate::host::node_network::Routing;
+
+/// The receiver's part of a connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Reception {
+    pub(crate) steps: Vec<Step>,
+    /// The receiver, if it is a pod of this node, with its network namespace.
+    pub(crate) pod: Option<(NamespacedName, PathBuf)>,
+    /// Number of open connections from before, whose packets policies deny now.
+    pub(crate) blocked_connections: u32,
+}
+
+impl NodeState<'_> {
+    pub(crate) fn depart(self, question: &Question) -> Result<Departure, QueryError> {
+        let maps = KernelMaps::new(self.datapath.live_maps());
+        let is_direct = self.datapath.network().routing == Routing::Direct;
+        let departure = self.mesh.depart(&maps, is_direct, question);
+        maps.finish()?;
+        Ok(departure)
+    }
+
+    pub(crate) fn arrive(self, packet: &FirstPacket, arrival: Arrival) -> Result<Reception, QueryError> {
+        let maps = KernelMaps::new(self.datapath.live_maps());
+        let steps = self.mesh.arrive(&maps, packet, arrival);
+        maps.finish()?;
+        let receiver = self.mesh.address_names(&[packet.destination.into()].into()).into_values().next();
+        let pod = match receiver {
+            Some(AddressName::Pod { pod: Some(pod), .. }) => {
+                let record = self.endpoints.iter().find(|record| record.pod() == pod);
+                let activation = record.and_then(|record| record.activation.as_ref());
+                activation.map(|activation| (pod, PathBuf::from(&activation.network_namespace)))
+            }
+            _ => None,
+        };
+        let is_denied = |step: &Step| step.kind == StepKind::Ingress && step.obstacle.is_some();
+        let blocked_connections = if steps.iter().any(is_denied) {
+            self.datapath.live_maps().count_connections(&ConnectionKey {
+                source: packet.source,
+                destination: packet.destination,
+                destination_port: packet.port.to_be_bytes(),
+                protocol: packet.protocol,
+                direction: Direction::Ingress as u8,
+                ..ConnectionKey::default()
+            })
+        } else {
+            0
+        };
+        Ok(Reception { steps, pod, blocked_connections })
+    }
+}

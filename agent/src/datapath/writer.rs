@@ -1,0 +1,321 @@
+//! The only writer of the node's BPF maps, of the programs at pod interfaces, and of this agent's routes.
+//!
+//! It compares with what the kernel has and writes only differences. A write that fails is logged once and
+//! repeated by the next pass.
+
+mod faults;
+mod maps;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use landbridge_agent_mesh::{MapContents, MapLimits, MapWrite};
+use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps};
+use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
+use landbridge_daemon::chain;
+use landbridge_kvstore_schema::{IpPrefix, MapUsage};
+use tokio::task::block_in_place;
+use tracing::{info, warn};
+
+use self::maps::Maps;
+use crate::datapath::endpoints::record::Attachment;
+use crate::datapath::faults::{DELAY_INTERFACE, DelayLine, FaultError, FaultMaps};
+use crate::host::netlink::{HostAddress, Netlink, NetlinkError};
+use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, Uplinks, set_kernel_parameters};
+use crate::host::routes::{self, Route, RouteTable};
+use crate::host::sysctl::set_ipv6;
+
+/// Lower numbers are reasons to forward a packet (Cilium, `bpf/lib/drop_reasons.h`).
+const FIRST_DROP_REASON: u8 = 130;
+
+pub(crate) struct DatapathWriter {
+    maps: Maps,
+    /// The faults of drills in the maps.
+    faults: FaultMaps,
+    /// Holds delayed packets, while a fault needs it.
+    delay: Option<DelayLine>,
+    netlink: Arc<Netlink>,
+    network: NodeNetwork,
+    uplinks: Uplinks,
+    /// This agent's routes in the kernel.
+    routes: RouteTable,
+    /// The kernel refused the last change of these routes.
+    refused_routes: RouteTable,
+    /// Map writes that failed in the last pass.
+    failed_writes: usize,
+}
+
+/// Drop counters and map usage.
+#[derive(Clone, Debug)]
+pub(crate) struct DatapathStats {
+    /// Dropped packets since the maps were created, by reason and direction.
+    pub(crate) drops: Vec<(Reason, Direction, TrafficCount)>,
+    pub(crate) maps: Vec<MapUsage>,
+}
+
+/// The network of the node has changed, so that the BPF programs no longer fit.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NetworkChanged {
+    #[error("interface {OVERLAY_INTERFACE} is gone: the next start of the agent creates it again")]
+    Overlay,
+    #[error("the uplinks of the node are {0} now: the agent uses them from its next start on")]
+    Uplinks(Uplinks),
+    #[error("the PodCIDR of the node is {0} now: the agent uses it from its next start on")]
+    PodCidr(IpPrefix),
+}
+
+impl DatapathWriter {
+    /// Reads the maps and routes that the previous agent left.
+    ///
+    /// # Errors
+    /// If the kernel does not return them.
+    pub(crate) async fn new(
+        datapath: Datapath,
+        netlink: Arc<Netlink>,
+        network: NodeNetwork,
+        uplinks: Uplinks,
+    ) -> anyhow::Result<Self> {
+        let (maps, faults) = block_in_place(|| {
+            let mut maps = Maps::read(datapath)?;
+            // A drill that still runs repeats its requests.
+            let mut faults = faults::read(&mut maps.datapath)?;
+            faults::write(&mut maps.datapath, &mut faults, &FaultMaps::default())?;
+            Ok::<_, DatapathError>((maps, faults))
+        })?;
+        Ok(Self {
+            maps,
+            faults,
+            delay: None,
+            routes: routes::read(&netlink).await?,
+            netlink,
+            network,
+            uplinks,
+            refused_routes: RouteTable::new(),
+            failed_writes: 0,
+        })
+    }
+
+    pub(crate) const fn network(&self) -> NodeNetwork {
+        self.network
+    }
+
+    /// Returns the content of the maps.
+    pub(crate) fn maps(&self) -> &MapContents {
+        self.maps.actual()
+    }
+
+    /// Returns the maps in the kernel, to look up what the BPF programs see.
+    pub(crate) fn live_maps(&self) -> &DatapathMaps {
+        &self.maps.datapath
+    }
+
+    /// Returns the sizes of the maps that users can fill.
+    pub(crate) fn limits(&self) -> MapLimits {
+        let sizes = self.maps.datapath.sizes();
+        let of = |size: u32| usize::try_from(size).unwrap_or(usize::MAX);
+        MapLimits {
+            cidrs: of(sizes.cidrs),
+            policy: of(sizes.policy),
+            services: of(sizes.services),
+            backends: of(sizes.backends),
+            tables: of(sizes.tables),
+            sources: of(sizes.sources),
+        }
+    }
+
+    /// Returns this agent's routes in the kernel.
+    pub(crate) const fn routes(&self) -> &RouteTable {
+        &self.routes
+    }
+
+    /// Returns whether map writes failed in the last pass.
+    pub(crate) const fn has_failed_writes(&self) -> bool {
+        self.failed_writes > 0
+    }
+
+    /// Executes map writes. Returns false if the next pass has to repeat something.
+    ///
+    /// After the first complete write, the programs of an older version are replaced.
+    pub(crate) fn write_maps(&mut self, writes: &[MapWrite]) -> bool {
+        let maps::Outcome { failed, error, .. } = block_in_place(|| self.maps.write(writes));
+        if failed != self.failed_writes {
+            if failed > 0 {
+                let error = error.unwrap_or_default();
+                warn!(failed_writes = failed, error, "maps not up to date, retrying");
+            } else {
+                info!("maps up to date again");
+            }
+        }
+        self.failed_writes = failed;
+        if failed > 0 {
+            return false;
+        }
+        let replaced = block_in_place(|| self.maps.datapath.take_over());
+        if let Err(error) = &replaced {
+            warn!(error = chain(error), "programs of an older version not replaced, retrying");
+        }
+        replaced.is_ok()
+    }
+
+    /// Lets the map of connected sockets grow long before it is full.
+    pub(crate) fn make_room_for_sockets(&mut self) {
+        block_in_place(|| self.maps.make_room_for_sockets());
+    }
+
+    /// Changes the faults that the BPF programs inject.
+    ///
+    /// # Errors
+    /// [`FaultError`]. The maps may have a part of the changes.
+    pub(crate) async fn write_faults(&mut self, mut desired: FaultMaps) -> Result<(), FaultError> {
+        let has_delay = desired.faults.values().any(|fault| fault.delay_millis > 0);
+        if has_delay {
+            let hold_interface = self.start_delay().await?;
+            desired.faults.values_mut().for_each(|fault| fault.hold_interface = hold_interface);
+        }
+        let written = block_in_place(|| faults::write(&mut self.maps.datapath, &mut self.faults, &desired));
+        // After the maps, so that no packet goes to an interface that is gone.
+        if let Some(delay) = self.delay.take_if(|_| !has_delay) {
+            delay.stop().await;
+        }
+        // Last, because held packets need a program that releases them.
+        if desired.targets.is_empty() {
+            block_in_place(|| self.maps.datapath.detach_faults())?;
+        }
+        Ok(written?)
+    }
+
+    /// Starts to hold delayed packets, unless that is done already. Returns the index of the interface.
+    async fn start_delay(&mut self) -> Result<u32, FaultError> {
+        if self.delay.as_ref().is_none_or(|delay| !delay.is_running()) {
+            // It has ended, so that its interface is gone.
+            self.delay = Some(DelayLine::start().map_err(FaultError::Delay)?);
+            set_ipv6(DELAY_INTERFACE, false)?;
+            let interface = self.netlink.existing(DELAY_INTERFACE).await?;
+            self.netlink.set_up(interface.index, None).await?;
+        }
+        Ok(block_in_place(|| self.maps.datapath.attach_delay(DELAY_INTERFACE))?)
+    }
+
+    /// Deletes endpoints from the maps whose interface is not one of `interfaces`.
+    pub(crate) fn delete_unknown_endpoints(&mut self, interfaces: &BTreeMap<Attachment, u32>) {
+        let known: BTreeSet<u32> = interfaces.values().copied().collect();
+        let entries = self.maps().endpoints.iter();
+        let unknown = entries.filter(|(_, endpoint)| !known.contains(&endpoint.interface));
+        let writes: Vec<_> = unknown.map(|(address, _)| MapWrite::DeleteEndpoint(*address)).collect();
+        if !writes.is_empty() {
+            block_in_place(|| self.maps.write(&writes));
+        }
+    }
+
+    /// Changes this agent's routes to `desired`. Other routes stay, unless they `may_be_gone`.
+    pub(crate) async fn write_routes(
+        &mut self,
+        desired: &RouteTable,
+        may_be_gone: impl Fn(&IpPrefix, &Route) -> bool,
+    ) {
+        self.refused_routes.retain(|prefix, route| {
+            let is_planned = desired.contains_key(prefix) || may_be_gone(prefix, route);
+            !is_planned || desired.get(prefix) != self.routes.get(prefix)
+        });
+        for change in routes::plan(desired, &self.routes, may_be_gone) {
+            let (prefix, route) = change.route();
+            match routes::apply(&self.netlink, change).await {
+                Ok(()) => {
+                    change.record(&mut self.routes);
+                    self.refused_routes.remove(&prefix);
+                }
+                // The next check of the routes starts another attempt.
+                Err(error) => {
+                    if self.refused_routes.insert(prefix, route).is_none() {
+                        warn!(error = chain(&error), "route not changed, retrying");
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reads this agent's routes from the kernel again, in case another program has changed them.
+    pub(crate) async fn reload_routes(&mut self) -> Result<(), NetlinkError> {
+        self.routes = routes::read(&self.netlink).await?;
+        Ok(())
+    }
+
+    /// Checks the overlay interface, and sets it up if another program has set it down.
+    ///
+    /// # Errors
+    /// [`NetworkChanged::Overlay`]: only a restart of the agent creates it again.
+    pub(crate) async fn check_overlay(&self) -> Result<(), NetworkChanged> {
+        match self.netlink.interface(OVERLAY_INTERFACE).await {
+            Ok(Some(overlay)) if overlay.index == self.network.overlay => {
+                if !overlay.up && self.netlink.set_up(overlay.index, None).await.is_ok() {
+                    warn!(interface = OVERLAY_INTERFACE, "interface was down, set up again");
+                }
+                Ok(())
+            }
+            Ok(_) => Err(NetworkChanged::Overlay),
+            Err(error) => {
+                warn!(error = chain(&error), "overlay interface not checked");
+                Ok(())
+            }
+        }
+    }
+
+    /// Sets kernel parameters again that another program has changed, such as `sysctl --system`.
+    pub(crate) fn check_kernel_parameters(&self, has_ipv6: bool) {
+        if let Err(error) = set_kernel_parameters(&self.uplinks, has_ipv6) {
+            warn!(error = chain(&error), "kernel parameters not set");
+        }
+    }
+
+    /// Returns the addresses of the node, except those for itself and for its pods; `None` if the kernel does not return
+    /// them.
+    ///
+    /// # Errors
+    /// [`NetworkChanged::Uplinks`]
+    pub(crate) async fn check_addresses(
+        &self,
+        has_ipv6: bool,
+    ) -> Result<Option<BTreeSet<IpAddr>>, NetworkChanged> {
+        match self.uplinks.find_again(&self.netlink).await {
+            Ok(found) if found.replace(&self.uplinks, has_ipv6) => {
+                return Err(NetworkChanged::Uplinks(found));
+            }
+            Ok(_) => {}
+            Err(error) => warn!(error = chain(&error), "uplinks not checked"),
+        }
+        match self.netlink.host_addresses().await {
+            Ok(addresses) => {
+                let is_outside = |found: &&HostAddress| {
+                    found.interface != self.network.overlay && !found.address.is_loopback()
+                };
+                Ok(Some(addresses.iter().filter(is_outside).map(|found| found.address).collect()))
+            }
+            Err(error) => {
+                warn!(error = chain(&error), "addresses not checked");
+                Ok(None)
+            }
+        }
+    }
+
+    /// Attaches the programs that guard a pod's host interface.
+    pub(crate) fn attach_endpoint(&mut self, host_interface: &str) -> Result<(), DatapathError> {
+        block_in_place(|| self.maps.datapath.attach_endpoint(host_interface))
+    }
+
+    /// Removes the programs of a host interface that is gone.
+    pub(crate) fn detach_endpoint(&mut self, host_interface: &str) -> Result<(), DatapathError> {
+        block_in_place(|| self.maps.datapath.detach_endpoint(host_interface))
+    }
+
+    /// Returns the host interfaces that have programs.
+    pub(crate) fn attached_endpoints(&self) -> Result<Vec<String>, DatapathError> {
+        self.maps.datapath.attached_endpoints()
+    }
+
+    pub(crate) fn stats(&self) -> Result<DatapathStats, DatapathError> {
+        let counts = block_in_place(|| self.maps.datapath.counts())?;
+        let drops = counts.into_iter().filter(|(reason, _, _)| reason.0 >= FIRST_DROP_REASON).collect();
+        Ok(DatapathStats { drops, maps: self.maps.usage() })
+    }
+}

@@ -1,0 +1,27 @@
+//! Limits the number of open streams.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
+
+/// Streams that are open at the same time.
+pub(crate) const MAX_CLIENTS: usize = 100;
+
+#[derive(Clone, Debug)]
+pub(crate) struct ClientLimit(Arc<Semaphore>);
+
+impl ClientLimit {
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(Semaphore::new(MAX_CLIENTS)))
+    }
+
+    /// Admits a client until the result is dropped.
+    pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, Status> {
+        Arc::clone(&self.0).try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "{MAX_CLIENTS} clients read from this node already: close one, or read through Hubble Relay"
+            ))
+        })
+    }
+}

@@ -1,0 +1,394 @@
+//! One event of the datapath with its names resolved, as the monitor shows it.
+//!
+//! ```text
+//! events of the BPF programs ─► FlowResolver ─► Flow ─► adapters: monitor (text, JSON)
+//!                                  ▲
+//!                               NodeView: names, policies, endpoints
+//! ```
+//!
+//! Numbers and words are those of Cilium's monitor and of Hubble, so that each adapter only copies fields.
+
+mod resolver;
+mod shared;
+mod socket_owners;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use landbridge_agent_mesh::{AddressName, PolicyExplanation, PolicyLookup};
+use landbridge_bpf_maps::{
+    Address, Direction, Event, EventKind, PolicyVerdict, Reason, SocketEvent, SocketPoint, SocketTranslation,
+    TracePoint,
+};
+use landbridge_kvstore_schema::{Label, Labels, NumericIdentity};
+use rustix::time::{ClockId, clock_gettime};
+
+pub(crate) use landbridge_bpf_verdict::packet::protocol::{ICMP, ICMP6, SCTP, TCP, UDP};
+pub(crate) use resolver::FlowResolver;
+
+use self::socket_owners::SocketOwner;
+
+/// Observation points of arriving packets. They are reported only while a subscriber of the monitor wants them.
+pub(crate) const ARRIVALS: [TracePoint; 5] = {
+    use TracePoint::{FromEndpoint, FromHost, FromNetwork, FromOverlay, FromStack};
+    [FromEndpoint, FromHost, FromNetwork, FromOverlay, FromStack]
+};
+
+/// Flags of a packet that created its connection's entry.
+const OPENS_TRACKED: u8 = Event::OPENS | Event::TRACKED;
+
+/// A packet, or a socket that calls a service.
+///
+/// The agent keeps many flows in memory, so they share their names.
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(crate) struct Flow {
+    pub(crate) time: SystemTime,
+    pub(crate) verdict: Verdict,
+    /// As seen from the endpoint.
+    pub(crate) direction: Direction,
+    /// Set if the verdict is [`Verdict::Dropped`].
+    pub(crate) drop_reason: Option<Reason>,
+    /// `None` if the application of a socket is unknown.
+    pub(crate) source: Option<FlowEndpoint>,
+    /// `None` if the called service has no backend.
+    pub(crate) destination: Option<FlowEndpoint>,
+    /// IP protocol number.
+    pub(crate) protocol: u8,
+    pub(crate) details: FlowDetails,
+}
+
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(crate) enum FlowDetails {
+    Packet(PacketDetails),
+    Socket(Box<SocketDetails>),
+}
+
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(crate) struct PacketDetails {
+    pub(crate) kind: EventKind,
+    /// Set if the event is a trace.
+    pub(crate) trace_point: Option<TracePoint>,
+    /// Flags of the TCP header, 0 for other protocols.
+    pub(crate) tcp_flags: u8,
+    pub(crate) icmp_type: Option<u16>,
+    /// Whether the packet created its connection's entry.
+    pub(crate) opens: bool,
+    /// Whether the packet belongs to the reply direction of its connection, if that is known.
+    pub(crate) is_reply: Option<bool>,
+    /// Length of the frame in bytes.
+    pub(crate) length: u16,
+    /// Index of the interface with the program that reported the packet.
+    pub(crate) interface: u32,
+    /// Policies that decided, if they still decide the same.
+    pub(crate) policy: Option<Arc<PolicyExplanation>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(crate) struct SocketDetails {
+    pub(crate) point: SocketPoint,
+    /// The service that the application called.
+    pub(crate) service: FlowEndpoint,
+    pub(crate) cookie: u64,
+    pub(crate) cgroup_id: u64,
+}
+
+/// Source or destination of a flow.
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(crate) struct FlowEndpoint {
+    pub(crate) address: IpAddr,
+    /// 0 for protocols without ports.
+    pub(crate) port: u16,
+    /// Security identity, 0 if unknown.
+    pub(crate) identity: u32,
+    pub(crate) name: Option<Arc<AddressName>>,
+    /// Labels of a pod, if they are known.
+    pub(crate) labels: Option<Labels>,
+}
+
+/// Names for a batch of events.
+#[derive(Debug, Default)]
+struct FlowNames {
+    addresses: BTreeMap<IpAddr, Arc<AddressName>>,
+    identities: BTreeMap<IpAddr, u32>,
+    labels: BTreeMap<u32, Labels>,
+    policies: BTreeMap<PolicyLookup, Arc<PolicyExplanation>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Verdict {
+    Forwarded,
+    Dropped,
+    /// Policies deny the packet, but audit mode forwards it.
+    Audit,
+    /// A socket got a backend.
+    Translated,
+}
+
+impl Verdict {
+    pub(crate) const ALL: [Self; 4] = [Self::Forwarded, Self::Dropped, Self::Audit, Self::Translated];
+
+    /// Returns Hubble's name of the verdict.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Forwarded => "FORWARDED",
+            Self::Dropped => "DROPPED",
+            Self::Audit => "AUDIT",
+            Self::Translated => "TRANSLATED",
+        }
+    }
+}
+
+/// Returns Hubble's name of an observation point.
+pub(crate) const fn trace_point_name(point: TracePoint) -> &'static str {
+    match point {
+        TracePoint::ToEndpoint => "to-endpoint",
+        TracePoint::ToHost => "to-host",
+        TracePoint::ToStack => "to-stack",
+        TracePoint::ToOverlay => "to-overlay",
+        TracePoint::FromEndpoint => "from-endpoint",
+        TracePoint::FromHost => "from-host",
+        TracePoint::FromStack => "from-stack",
+        TracePoint::FromOverlay => "from-overlay",
+        TracePoint::FromNetwork => "from-network",
+        TracePoint::ToNetwork => "to-network",
+    }
+}
+
+/// Converts the monotonic time of events to wall-clock time.
+#[derive(Clone, Copy, Debug)]
+struct EventClock {
+    monotonic: Duration,
+    wall: SystemTime,
+}
+
+impl EventClock {
+    fn now() -> Self {
+        let monotonic = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default();
+        Self { monotonic, wall: SystemTime::now() }
+    }
+
+    fn time_of(self, nanoseconds: u64) -> SystemTime {
+        let age = self.monotonic.saturating_sub(Duration::from_nanos(nanoseconds));
+        self.wall.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)
+    }
+}
+
+/// Returns whether audit mode forwarded a packet that policies deny.
+pub(crate) const fn is_audited(event: &Event) -> bool {
+    event.kind == EventKind::PolicyVerdict as u8 && event.flags & Event::AUDITED != 0
+}
+
+/// Returns whether policies dropped the packet.
+pub(crate) const fn is_by_policy(reason: Reason) -> bool {
+    matches!(reason, Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST)
+}
+
+/// Returns the question that policies answered about a packet, if they decided about it.
+fn policy_lookup(event: &Event) -> Option<PolicyLookup> {
+    let is_policy_drop = event.kind == EventKind::Drop as u8 && is_by_policy(Reason(event.sub_type));
+    let source = (event.source, event.source_identity);
+    let destination = (event.destination, event.destination_identity);
+    let (direction, (pod, _), (peer_address, peer)) = if event.direction == Direction::Ingress as u8 {
+        (Direction::Ingress, destination, source)
+    } else {
+        (Direction::Egress, source, destination)
+    };
+    let Event { protocol, destination_port: port, .. } = *event;
+    (is_policy_drop || event.kind == EventKind::PolicyVerdict as u8).then_some(PolicyLookup {
+        pod,
+        direction,
+        peer,
+        peer_address,
+        protocol,
+        port,
+    })
+}
+
+/// Returns the policies that decided about a packet.
+///
+/// `None` if they say something else than the datapath did: they may have changed since, and a node may
+/// always reach its own pods.
+fn policy_explanation<'a>(event: &Event, names: &'a FlowNames) -> Option<&'a Arc<PolicyExplanation>> {
+    let answer = names.policies.get(&policy_lookup(event)?)?;
+    let is_consistent = match (Reason(event.sub_type), answer.verdict) {
+        (Reason::FORWARDED, verdict) => (verdict == Some(PolicyVerdict::Allow)) != is_audited(event),
+        (Reason::POLICY_DENIED_BY_DENYLIST, verdict) => verdict == Some(PolicyVerdict::Deny),
+        (_, verdict) => verdict.is_none(),
+    };
+    is_consistent.then_some(answer)
+}
+
+impl Flow {
+    /// Returns the type of the event.
+    pub(crate) const fn kind(&self) -> EventKind {
+        match &self.details {
+            FlowDetails::Packet(packet) => packet.kind,
+            FlowDetails::Socket(_) => EventKind::Socket,
+        }
+    }
+
+    /// Creates the flow of a packet event. `None` if the event has an unknown type.
+    fn of_packet(event: &Event, names: &FlowNames, clock: EventClock) -> Option<Self> {
+        let kind = EventKind::ALL.into_iter().find(|kind| *kind as u8 == event.kind)?;
+        let is_trace = kind == EventKind::Trace;
+        let reason = Reason(event.sub_type);
+        let drop_reason = (!is_trace && reason != Reason::FORWARDED).then_some(reason);
+        let is_icmp = matches!(event.protocol, ICMP | ICMP6);
+        let [source_port, destination_port] =
+            [event.source_port, event.destination_port].map(u16::from_be_bytes);
+        let endpoint = |address: Address, port, identity| {
+            FlowEndpoint::new(address.into(), if is_icmp { 0 } else { port }, identity, names)
+        };
+        Some(Self {
+            time: clock.time_of(event.time),
+            verdict: match (drop_reason, is_audited(event)) {
+                (Some(_), _) => Verdict::Dropped,
+                (None, true) => Verdict::Audit,
+                (None, false) => Verdict::Forwarded,
+            },
+            direction: if event.direction == Direction::Ingress as u8 {
+                Direction::Ingress
+            } else {
+                Direction::Egress
+            },
+            drop_reason,
+            source: Some(endpoint(event.source, source_port, event.source_identity)),
+            destination: Some(endpoint(event.destination, destination_port, event.destination_identity)),
+            protocol: event.protocol,
+            details: FlowDetails::Packet(PacketDetails {
+                kind,
+                trace_point: TracePoint::ALL
+                    .into_iter()
+                    .find(|point| is_trace && *point as u8 == event.sub_type),
+                tcp_flags: if event.protocol == TCP { event.tcp_flags } else { 0 },
+                icmp_type: is_icmp.then_some(destination_port),
+                opens: event.flags & OPENS_TRACKED == OPENS_TRACKED,
+                is_reply: (event.flags & Event::TRACKED != 0).then_some(event.flags & Event::REPLY != 0),
+                length: event.len,
+                interface: event.interface,
+                policy: policy_explanation(event, names).cloned(),
+            }),
+        })
+    }
+
+    /// Creates the flow of a socket event; `owner` is the application's pod or node.
+    fn of_socket(
+        event: &SocketEvent,
+        owner: Option<SocketOwner>,
+        names: &FlowNames,
+        clock: EventClock,
+    ) -> Self {
+        let SocketTranslation { service: address, service_port: port, backend, backend_port } =
+            event.translation;
+        let endpoint = |address: Address, port| {
+            let address = address.into();
+            let identity = names.identities.get(&address).copied().unwrap_or_default();
+            FlowEndpoint::new(address, u16::from_be_bytes(port), identity, names)
+        };
+        let point = match event.point {
+            point if point == SocketPoint::AfterForward as u8 => SocketPoint::AfterForward,
+            point if point == SocketPoint::AfterReverse as u8 => SocketPoint::AfterReverse,
+            _ => SocketPoint::BeforeForward,
+        };
+        // The translation ends before the backend only if there is none.
+        let has_backend = point != SocketPoint::BeforeForward;
+        Self {
+            time: clock.time_of(event.time),
+            verdict: if has_backend { Verdict::Translated } else { Verdict::Dropped },
+            direction: Direction::Egress,
+            drop_reason: (!has_backend).then_some(Reason::NO_SERVICE_BACKEND),
+            source: owner.map(|owner| FlowEndpoint::new(owner.address, 0, owner.identity, names)),
+            destination: has_backend.then(|| endpoint(backend, backend_port)),
+            protocol: event.protocol,
+            details: FlowDetails::Socket(Box::new(SocketDetails {
+                point,
+                service: endpoint(address, port),
+                cookie: event.socket,
+                cgroup_id: event.cgroup,
+            })),
+        }
+    }
+}
+
+impl FlowEndpoint {
+    fn new(address: IpAddr, port: u16, identity: u32, names: &FlowNames) -> Self {
+        let (name, labels) = (names.addresses.get(&address), names.labels.get(&identity));
+        Self { address, port, identity, name: name.cloned(), labels: labels.cloned() }
+    }
+
+    /// Returns the labels of the pod, or the label of a reserved identity.
+    pub(crate) fn labels(&self) -> impl Iterator<Item = Label<'_>> {
+        let reserved = match NumericIdentity(self.identity) {
+            NumericIdentity::HOST => Some("host"),
+            NumericIdentity::WORLD => Some("world"),
+            NumericIdentity::HEALTH => Some("health"),
+            NumericIdentity::REMOTE_NODE => Some("remote-node"),
+            _ => None,
+        };
+        let reserved = reserved.and_then(|key| Label::new("reserved", key, "").ok());
+        self.labels.iter().flat_map(Labels::iter).chain(reserved)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    const POD: Ipv4Addr = Ipv4Addr::new(10, 1, 1, 3);
+    const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+
+    fn flow(event: Event) -> Flow {
+        let name = Arc::new(AddressName::Range("192.0.2.0/24".parse().unwrap()));
+        let names = FlowNames { addresses: [(OUTSIDE.into(), name)].into(), ..FlowNames::default() };
+        Flow::of_packet(&event, &names, EventClock::now()).unwrap()
+    }
+
+    fn event(kind: EventKind, sub_type: u8, flags: u8) -> Event {
+        Event {
+            source: POD.into(),
+            destination: OUTSIDE.into(),
+            source_port: 40_000u16.to_be_bytes(),
+            destination_port: 443u16.to_be_bytes(),
+            kind: kind as u8,
+            sub_type,
+            protocol: TCP,
+            direction: Direction::Egress as u8,
+            flags,
+            ..Event::default()
+        }
+    }
+
+    #[test]
+    fn the_verdict_follows_from_the_event() {
+        let denied = Reason::POLICY_DENIED;
+        for (kind, sub_type, flags, expected) in [
+            (EventKind::Drop, denied.0, 0, (Verdict::Dropped, Some(denied), None)),
+            (EventKind::PolicyVerdict, denied.0, 0, (Verdict::Dropped, Some(denied), None)),
+            (EventKind::PolicyVerdict, 0, Event::AUDITED, (Verdict::Audit, None, None)),
+            (EventKind::PolicyVerdict, 0, Event::OPENS, (Verdict::Forwarded, None, None)),
+            // The sub-type of a trace is its observation point, and policies do not matter.
+            (EventKind::Trace, 4, Event::AUDITED, (Verdict::Forwarded, None, Some(TracePoint::ToOverlay))),
+        ] {
+            let flow = flow(event(kind, sub_type, flags));
+            let FlowDetails::Packet(packet) = &flow.details else { panic!("{flow:?}") };
+            assert_eq!((flow.verdict, flow.drop_reason, packet.trace_point), expected);
+        }
+    }
+
+    #[test]
+    fn icmp_has_a_type_instead_of_ports() {
+        let event = event(EventKind::Trace, 3, Event::TRACKED);
+        let details = |flow: &Flow| {
+            let (source, destination) = (flow.source.as_ref().unwrap(), flow.destination.as_ref().unwrap());
+            let FlowDetails::Packet(packet) = &flow.details else { panic!("{flow:?}") };
+            (source.port, destination.port, packet.icmp_type, packet.is_reply)
+        };
+        assert_eq!(details(&flow(event)), (40_000, 443, None, Some(false)));
+        let icmp = flow(Event { protocol: ICMP, destination_port: [0, 8], ..event });
+        assert_eq!(details(&icmp), (0, 0, Some(8), Some(false)));
+    }
+}

@@ -1,0 +1,83 @@
+//! Turns the events of the BPF programs into flows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_agent_mesh::{AddressName, PolicyExplanation};
+use landbridge_bpf_loader::DatapathEvent;
+
+use super::shared::Shared;
+use super::socket_owners::{SocketOwner, SocketOwners};
+use super::{EventClock, Flow, FlowNames, policy_lookup};
+use crate::datapath::view::{NameQuery, Names, NodeView};
+
+pub(crate) struct FlowResolver {
+    view: NodeView,
+    /// Router address of this node.
+    router: IpAddr,
+    owners: SocketOwners,
+    names: Shared<AddressName>,
+    policies: Shared<PolicyExplanation>,
+}
+
+impl FlowResolver {
+    pub(crate) fn new(view: NodeView, router: IpAddr) -> Self {
+        let (names, policies) = (Shared::new(), Shared::new());
+        Self { view, router, owners: SocketOwners::default(), names, policies }
+    }
+
+    /// Resolves the names of a batch of events, with one query for all of them.
+    pub(crate) async fn resolve(&mut self, events: &[DatapathEvent]) -> Vec<Flow> {
+        let owners = self.socket_owners(events).await;
+        let mut query = NameQuery::default();
+        query.addresses.extend(owners.values().map(|owner| owner.address));
+        query.identities.extend(owners.values().map(|owner| owner.identity));
+        for event in events {
+            let addresses = match event {
+                DatapathEvent::Packet(event) => {
+                    query.policies.extend(policy_lookup(event));
+                    query.identities.extend([event.source_identity, event.destination_identity]);
+                    [event.source, event.destination]
+                }
+                DatapathEvent::Socket(event) => {
+                    query.unidentified.insert(event.translation.backend.into());
+                    [event.translation.service, event.translation.backend]
+                }
+            };
+            query.addresses.extend(addresses.map(IpAddr::from));
+        }
+        // The query fails only if the agent is stopping.
+        let names = self.view.names(query).await.unwrap_or_default();
+        let names = self.share(names);
+        let clock = EventClock::now();
+        let flows = events.iter().filter_map(|event| match event {
+            DatapathEvent::Packet(event) => Flow::of_packet(event, &names, clock),
+            DatapathEvent::Socket(event) => {
+                let owner = owners.get(&event.namespace).copied();
+                Some(Flow::of_socket(event, owner, &names, clock))
+            }
+        });
+        flows.collect()
+    }
+
+    fn share(&mut self, names: Names) -> FlowNames {
+        let Names { addresses, identities, labels, policies } = names;
+        let addresses = addresses.into_iter().map(|(address, name)| (address, self.names.share(name)));
+        let policies = policies.into_iter().map(|(lookup, answer)| (lookup, self.policies.share(answer)));
+        FlowNames { addresses: addresses.collect(), identities, labels, policies: policies.collect() }
+    }
+
+    /// Finds the applications of socket events.
+    async fn socket_owners(&mut self, events: &[DatapathEvent]) -> BTreeMap<u64, SocketOwner> {
+        let cookies = events.iter().filter_map(|event| match event {
+            DatapathEvent::Socket(event) => Some(event.namespace),
+            DatapathEvent::Packet(_) => None,
+        });
+        let cookies: BTreeSet<u64> = cookies.collect();
+        if cookies.is_empty() {
+            return BTreeMap::new();
+        }
+        let endpoints = self.view.endpoints().await.unwrap_or_default();
+        self.owners.find(&cookies, &endpoints, self.router)
+    }
+}

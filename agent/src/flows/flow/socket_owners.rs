@@ -1,0 +1,66 @@
+//! Finds the pod or the node that a socket belongs to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_bpf_maps::identity;
+use tokio::task::block_in_place;
+
+use crate::datapath::endpoints::record::Attachment;
+use crate::datapath::view::EndpointStatus;
+use crate::host::network_namespace;
+
+/// The pod or the node of an application.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SocketOwner {
+    /// Address of the pod, or router address of the node.
+    pub(super) address: IpAddr,
+    /// Security identity.
+    pub(super) identity: u32,
+}
+
+/// Cookies of network namespaces. Each namespace is entered once, because that needs a thread.
+#[derive(Debug, Default)]
+pub(super) struct SocketOwners {
+    node: Option<u64>,
+    /// `None` for a pod whose namespace cannot be entered.
+    pods: BTreeMap<Attachment, Option<u64>>,
+}
+
+impl SocketOwners {
+    /// Returns the owners of sockets by the cookie of their network namespace.
+    pub(super) fn find(
+        &mut self,
+        cookies: &BTreeSet<u64>,
+        endpoints: &[EndpointStatus],
+        router: IpAddr,
+    ) -> BTreeMap<u64, SocketOwner> {
+        self.update(endpoints);
+        let node = SocketOwner { address: router, identity: identity::HOST };
+        let node = self.node.map(|cookie| (cookie, node));
+        let pods = endpoints.iter().filter_map(|endpoint| {
+            let cookie = (*self.pods.get(&endpoint.record.attachment)?)?;
+            let address = endpoint.record.address;
+            Some((cookie, SocketOwner { address, identity: endpoint.identity? }))
+        });
+        node.into_iter().chain(pods).filter(|(cookie, _)| cookies.contains(cookie)).collect()
+    }
+
+    /// Enters the namespaces of new endpoints and forgets deleted endpoints.
+    fn update(&mut self, endpoints: &[EndpointStatus]) {
+        let activated = endpoints.iter().filter_map(|endpoint| {
+            let activation = endpoint.record.activation.as_ref()?;
+            Some((&endpoint.record.attachment, activation.network_namespace.as_str()))
+        });
+        let activated: BTreeMap<_, _> = activated.collect();
+        self.pods.retain(|attachment, _| activated.contains_key(attachment));
+        let new = activated.into_iter().filter(|(attachment, _)| !self.pods.contains_key(attachment));
+        let (attachments, paths): (Vec<_>, Vec<_>) =
+            new.map(|(attachment, path)| (attachment.clone(), path.into())).unzip();
+        if self.node.is_none() || !paths.is_empty() {
+            let (node, pods) = block_in_place(|| network_namespace::cookies(&paths));
+            self.node = node;
+            self.pods.extend(attachments.into_iter().zip(pods));
+        }
+    }
+}

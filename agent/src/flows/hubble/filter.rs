@@ -1,0 +1,258 @@
+//! The filters of a request for flows.
+//!
+//! ```text
+//! FlowFilter ─► conditions that must all match    whitelist: any filter, or none is given
+//!                                                 blacklist: no filter
+//! ```
+//!
+//! A filter that is unknown, unsupported or invalid is an error. If it were ignored, clients would see flows that they
+//! excluded.
+
+mod endpoint;
+mod expression;
+mod fields;
+mod label_selector;
+
+use std::fmt::{self, Display};
+
+use landbridge_agent_api::hubble::flow::{EventTypeFilter, FlowFilter, TcpFlags};
+use landbridge_agent_mesh::NodeRef;
+use landbridge_bpf_maps::{EventKind, TracePoint};
+use landbridge_kvstore_schema::Labels;
+use prost::Message;
+
+use self::expression::Expression;
+use self::label_selector::LabelSelector;
+use super::interfaces::interface_index;
+use super::message::{self, direction, event_type, ip_version, packet, tcp_flags, uuid, verdict};
+use crate::flows::flow::{ARRIVALS, Flow, ICMP, ICMP6, SCTP, TCP, UDP, Verdict};
+
+const IGMP: u8 = 2;
+const VRRP: u8 = 112;
+
+/// Filters and their values in a request. Each can cost time for each flow of the ring.
+const MAX_FILTERS: usize = 64;
+const MAX_VALUES: usize = 512;
+
+type Condition = Box<dyn Fn(&Flow) -> bool + Send + Sync>;
+
+/// Selects the flows that a client gets.
+pub(super) struct Filters {
+    whitelist: Vec<Vec<Condition>>,
+    blacklist: Vec<Vec<Condition>>,
+}
+
+/// Why a filter cannot be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum InvalidFilter {
+    #[error(
+        "this agent does not know the filter with field number {0}: use an older client, or a newer agent"
+    )]
+    Unknown(u32),
+    #[error("flows of this agent have no {0}: remove this filter")]
+    Unsupported(&'static str),
+    #[error("invalid {what} {value:?} in a filter: {reason}")]
+    Value { what: &'static str, value: String, reason: String },
+    #[error("a filter is not a valid message")]
+    Malformed,
+    #[error(
+        "the request has more than {MAX_FILTERS} filters or {MAX_VALUES} values in them, or more than 8 CEL \
+         expressions: use fewer"
+    )]
+    TooMany,
+}
+
+impl InvalidFilter {
+    fn value(what: &'static str, value: &str, reason: impl Display) -> Self {
+        Self::Value { what, value: value.to_owned(), reason: reason.to_string() }
+    }
+}
+
+impl Filters {
+    /// Parses encoded filters. `node` is this node.
+    ///
+    /// # Errors
+    /// [`InvalidFilter`].
+    pub(super) fn parse(
+        whitelist: &[Vec<u8>],
+        blacklist: &[Vec<u8>],
+        node: &NodeRef,
+        node_labels: &Labels,
+    ) -> Result<Self, InvalidFilter> {
+        let values = whitelist.iter().chain(blacklist).map(|encoded| fields::check(encoded));
+        if values.sum::<Result<usize, _>>()? > MAX_VALUES || whitelist.len() + blacklist.len() > MAX_FILTERS {
+            return Err(InvalidFilter::TooMany);
+        }
+        let parse = |encoded: &Vec<u8>, is_wanted: bool| {
+            let filter = FlowFilter::decode(&encoded[..]).map_err(|_| InvalidFilter::Malformed)?;
+            // Clients also ask for such types among others, or exclude them. That has the expected result.
+            let missing =
+                filter.event_type.iter().map(|wanted| missing_type(*wanted)).collect::<Option<Vec<_>>>();
+            if let Some([missing, ..]) = missing.as_deref().filter(|_| is_wanted) {
+                return Err(InvalidFilter::Unsupported(missing));
+            }
+            conditions(filter, node, node_labels)
+        };
+        Ok(Self {
+            whitelist: whitelist.iter().map(|filter| parse(filter, true)).collect::<Result<_, _>>()?,
+            blacklist: blacklist.iter().map(|filter| parse(filter, false)).collect::<Result<_, _>>()?,
+        })
+    }
+
+    pub(super) fn matches(&self, flow: &Flow) -> bool {
+        let matches = |filter: &Vec<Condition>| filter.iter().all(|condition| condition(flow));
+        (self.whitelist.is_empty() || self.whitelist.iter().any(matches))
+            && !self.blacklist.iter().any(matches)
+    }
+}
+
+/// Whether an encoded filter needs the labels of this node.
+pub(super) fn needs_node_labels(filter: &[u8]) -> bool {
+    FlowFilter::decode(filter).is_ok_and(|filter| !filter.node_labels.is_empty())
+}
+
+impl fmt::Debug for Filters {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Filters").finish_non_exhaustive()
+    }
+}
+
+fn conditions(
+    filter: FlowFilter,
+    node: &NodeRef,
+    node_labels: &Labels,
+) -> Result<Vec<Condition>, InvalidFilter> {
+    let mut conditions = endpoint::conditions(&filter)?;
+    // Adds a condition unless the filter has no values for it.
+    let mut add = |is_used: bool, condition: Condition| {
+        if is_used {
+            conditions.push(condition);
+        }
+    };
+    let FlowFilter { event_type: types, tcp_flags: flags, node_name, protocol, .. } = filter;
+    let is_here =
+        node_name.iter().map(|pattern| matches_node(pattern, node)).collect::<Result<Vec<_>, _>>()?;
+    let is_here = is_here.contains(&true);
+    add(!node_name.is_empty(), Box::new(move |_| is_here));
+    let selectors =
+        filter.node_labels.iter().map(|text| LabelSelector::parse(text)).collect::<Result<Vec<_>, _>>()?;
+    let is_selected = selectors.iter().any(|selector| selector.matches(|| node_labels.iter()));
+    add(!selectors.is_empty(), Box::new(move |_| is_selected));
+    let protocols =
+        protocol.iter().map(|name| protocol_numbers(name)).collect::<Result<Vec<_>, _>>()?.concat();
+    add(!protocol.is_empty(), Box::new(move |flow| protocols.contains(&flow.protocol)));
+    let interfaces: Vec<Option<u32>> = filter.interface.iter().map(interface_index).collect();
+    add(
+        !interfaces.is_empty(),
+        Box::new(move |flow| packet(flow).is_some_and(|packet| interfaces.contains(&Some(packet.interface)))),
+    );
+    add(!types.is_empty(), Box::new(move |flow| types.iter().any(|wanted| has_type(flow, *wanted))));
+    add(!flags.is_empty(), Box::new(move |flow| flags.iter().any(|wanted| has_flags(flow, *wanted))));
+    let (verdicts, directions) = (filter.verdict, filter.traffic_direction);
+    add(!verdicts.is_empty(), Box::new(move |flow| verdicts.contains(&verdict(flow).into())));
+    add(!directions.is_empty(), Box::new(move |flow| directions.contains(&direction(flow).into())));
+    let (versions, replies) = (filter.ip_version, filter.reply);
+    add(!versions.is_empty(), Box::new(move |flow| versions.contains(&ip_version(flow).into())));
+    add(!replies.is_empty(), Box::new(move |flow| is_reply(flow).is_some_and(|is| replies.contains(&is))));
+    let (reasons, uuids) = (filter.drop_reason_desc, filter.uuid);
+    add(
+        !reasons.is_empty(),
+        Box::new(move |flow| flow.drop_reason.is_some_and(|reason| reasons.contains(&reason.0.into()))),
+    );
+    add(!uuids.is_empty(), Box::new(move |flow| uuids.contains(&uuid(flow))));
+    // Traffic between nodes is not encrypted yet.
+    let encrypted = filter.encrypted;
+    add(!encrypted.is_empty(), Box::new(move |_| encrypted.contains(&false)));
+    // The most expensive condition is the last.
+    let texts = filter.experimental.unwrap_or_default().cel_expression;
+    let expressions = texts.iter().map(|text| Expression::parse(text)).collect::<Result<Vec<_>, _>>()?;
+    let node = node.clone();
+    add(
+        !expressions.is_empty(),
+        Box::new(move |flow| expression::any_matches(&expressions, &message::message(flow, &node))),
+    );
+    Ok(conditions)
+}
+
+/// Whether a flow is a reply. As in Cilium, a dropped packet counts as none if it is not known.
+fn is_reply(flow: &Flow) -> Option<bool> {
+    message::is_reply(flow).or((flow.verdict == Verdict::Dropped).then_some(false))
+}
+
+/// Describes a type of events that the ring never has. `None` for all others.
+fn missing_type(wanted: EventTypeFilter) -> Option<&'static str> {
+    let is_arrival = |point: TracePoint| wanted.match_sub_type && point as i32 == wanted.sub_type;
+    match EventKind::ALL.into_iter().find(|kind| *kind as i32 == wanted.r#type) {
+        Some(EventKind::Trace) if ARRIVALS.into_iter().any(is_arrival) => {
+            Some("traces of arriving packets (`landbridge-agent monitor --arrivals` shows them)")
+        }
+        None if wanted.r#type != 0 => Some("other types than drop, trace, policy-verdict and trace-sock"),
+        _ => None,
+    }
+}
+
+fn has_type(flow: &Flow, wanted: EventTypeFilter) -> bool {
+    let found = event_type(flow);
+    (wanted.r#type == 0 || wanted.r#type == found.r#type)
+        && (!wanted.match_sub_type || wanted.sub_type == found.sub_type)
+}
+
+/// Whether a packet has all flags of the filter.
+fn has_flags(flow: &Flow, wanted: TcpFlags) -> bool {
+    let Some(packet) = packet(flow).filter(|_| flow.protocol == TCP) else { return false };
+    let found = tcp_flags(packet.tcp_flags);
+    let pairs = [
+        (wanted.fin, found.fin),
+        (wanted.syn, found.syn),
+        (wanted.rst, found.rst),
+        (wanted.psh, found.psh),
+        (wanted.ack, found.ack),
+        (wanted.urg, found.urg),
+        (wanted.ece, found.ece),
+        (wanted.cwr, found.cwr),
+        (wanted.ns, found.ns),
+    ];
+    pairs.into_iter().all(|(wanted, found)| found || !wanted)
+}
+
+fn protocol_numbers(name: &str) -> Result<Vec<u8>, InvalidFilter> {
+    Ok(match name.to_lowercase().as_str() {
+        "tcp" => vec![TCP],
+        "udp" => vec![UDP],
+        "sctp" => vec![SCTP],
+        "icmp" => vec![ICMP, ICMP6],
+        "icmpv4" => vec![ICMP],
+        "icmpv6" => vec![ICMP6],
+        "igmp" => vec![IGMP],
+        "vrrp" => vec![VRRP],
+        "http" | "dns" | "kafka" => return Err(InvalidFilter::Unsupported("layer 7 protocol")),
+        _ => {
+            let reason = "use tcp, udp, sctp, icmp, icmpv4, icmpv6, igmp or vrrp";
+            return Err(InvalidFilter::value("protocol", name, reason));
+        }
+    })
+}
+
+/// Whether a node has a name such as `paris/node-1`. `*` stands for any text, and a missing part for any name.
+fn matches_node(pattern: &str, node: &NodeRef) -> Result<bool, InvalidFilter> {
+    let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._*/".contains(&byte);
+    if pattern.is_empty() || !pattern.bytes().all(is_name) || pattern.matches('/').count() > 1 {
+        return Err(InvalidFilter::value("node name", pattern, "use CLUSTER/NODE, with * for any text"));
+    }
+    let pattern = pattern.to_lowercase();
+    let (cluster, name) = pattern.split_once('/').unwrap_or(("", &pattern));
+    let matches = |pattern: &str, name: &str| pattern.is_empty() || matches_glob(pattern, name);
+    Ok(matches(cluster, node.cluster.as_str()) && matches(name, node.node.as_str()))
+}
+
+fn matches_glob(pattern: &str, text: &str) -> bool {
+    let Some((begin, rest)) = pattern.split_once('*') else { return pattern == text };
+    let Some(text) = text.strip_prefix(begin) else { return false };
+    // The first place of each part leaves the most text for the others.
+    let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let found = middle.split('*').try_fold(text, |text, part| text.split_once(part).map(|(_, rest)| rest));
+    found.is_some_and(|rest| rest.ends_with(end))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,184 @@
+//! Conditions on the source or the destination of a flow.
+
+use std::net::IpAddr;
+
+use landbridge_agent_api::hubble::flow::{FlowFilter, Workload};
+use landbridge_kvstore_schema::{Family, IpPrefix, NamespacedName, Prefix};
+
+use super::super::message::{Side, cluster, pod, service};
+use super::label_selector::LabelSelector;
+use super::{Condition, InvalidFilter};
+use crate::flows::flow::{FlowEndpoint, ICMP, ICMP6};
+use crate::flows::workload::Owner;
+
+/// The fields of a filter that are about one side.
+struct Wanted<'a> {
+    ips: &'a [String],
+    pods: &'a [String],
+    labels: &'a [String],
+    ports: &'a [String],
+    services: &'a [String],
+    identities: &'a [u32],
+    clusters: &'a [String],
+    workloads: &'a [Workload],
+}
+
+pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidFilter> {
+    let source = Wanted {
+        ips: &filter.source_ip,
+        pods: &filter.source_pod,
+        labels: &filter.source_label,
+        ports: &filter.source_port,
+        services: &filter.source_service,
+        identities: &filter.source_identity,
+        clusters: &filter.source_cluster_name,
+        workloads: &filter.source_workload,
+    };
+    let destination = Wanted {
+        ips: &filter.destination_ip,
+        pods: &filter.destination_pod,
+        labels: &filter.destination_label,
+        ports: &filter.destination_port,
+        services: &filter.destination_service,
+        identities: &filter.destination_identity,
+        clusters: &filter.destination_cluster_name,
+        workloads: &filter.destination_workload,
+    };
+    let mut conditions = source.conditions(Side::Source)?;
+    conditions.extend(destination.conditions(Side::Destination)?);
+    Ok(conditions)
+}
+
+impl Wanted<'_> {
+    fn conditions(&self, side: Side) -> Result<Vec<Condition>, InvalidFilter> {
+        let mut conditions: Vec<Condition> = Vec::new();
+        if let Some(ranges) = parse(self.ips, range)? {
+            let is_in = move |end: &FlowEndpoint| ranges.iter().any(|range| range.contains(end.address));
+            conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&is_in)));
+        }
+        if let Some(names) = parse(self.pods, PodPrefix::new)? {
+            let has_name = move |end: &FlowEndpoint| names.iter().any(|name| name.matches(end));
+            conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_name)));
+        }
+        if let Some(selectors) = parse(self.labels, LabelSelector::parse)? {
+            let is_selected =
+                move |end: &FlowEndpoint| selectors.iter().any(|selector| selector.matches(|| end.labels()));
+            conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&is_selected)));
+        }
+        if let Some(ports) = parse(self.ports, port)? {
+            let has_port = move |end: &FlowEndpoint| ports.contains(&end.port);
+            conditions.push(Box::new(move |flow| {
+                !matches!(flow.protocol, ICMP | ICMP6) && side.of(flow).is_some_and(&has_port)
+            }));
+        }
+        if let Some(names) = parse(self.services, |text| NamePrefix::new("service", text))? {
+            let has_name = move |service: &NamespacedName| names.iter().any(|name| name.matches(service));
+            conditions.push(Box::new(move |flow| service(flow, side).is_some_and(&has_name)));
+        }
+        if !self.identities.is_empty() {
+            let identities = self.identities.to_vec();
+            let has_identity = move |end: &FlowEndpoint| identities.contains(&end.identity);
+            conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_identity)));
+        }
+        if let Some(clusters) = parse(self.clusters, cluster_name)? {
+            let is_in = move |name: &str| clusters.iter().any(|cluster| cluster == name);
+            conditions.push(Box::new(move |flow| side.of(flow).and_then(cluster).is_some_and(&is_in)));
+        }
+        if let Some(nameless) = self.workloads.iter().find(|workload| workload.name.is_empty()) {
+            return Err(InvalidFilter::value("workload", &nameless.kind, "use NAME or KIND/NAME"));
+        }
+        if !self.workloads.is_empty() {
+            let workloads = self.workloads.to_vec();
+            let has_owner = move |end: &FlowEndpoint| {
+                let owner = pod(end).map(|pod| Owner::of(pod, end));
+                owner.is_some_and(|owner| workloads.iter().any(|workload| is_owner(workload, owner)))
+            };
+            conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_owner)));
+        }
+        Ok(conditions)
+    }
+}
+
+/// If the kind of the owner is unknown, only its name counts.
+fn is_owner(wanted: &Workload, owner: Owner<'_>) -> bool {
+    wanted.name == owner.name
+        && (wanted.kind.is_empty() || owner.kind.is_none_or(|kind| kind.eq_ignore_ascii_case(&wanted.kind)))
+}
+
+/// Parses all values. `None` if there are none, so that there is no condition.
+fn parse<T>(
+    values: &[String],
+    parse: impl Fn(&str) -> Result<T, InvalidFilter>,
+) -> Result<Option<Vec<T>>, InvalidFilter> {
+    let parsed = values.iter().map(|value| parse(value)).collect::<Result<Vec<_>, _>>()?;
+    Ok((!parsed.is_empty()).then_some(parsed))
+}
+
+/// Parses an address or a CIDR, whose address can be any in the range.
+fn range(text: &str) -> Result<IpPrefix, InvalidFilter> {
+    fn around<A: Family>(address: A, len: Option<u8>) -> Option<Prefix<A>> {
+        Prefix::containing(address, len.unwrap_or(A::MAX_LEN)).ok()
+    }
+    let (address, len) = match text.split_once('/') {
+        Some((address, len)) => (address, len.parse().ok().map(Some)),
+        None => (text, Some(None)),
+    };
+    let range = len.and_then(|len| match address.parse().ok()? {
+        IpAddr::V4(address) => around(address, len).map(IpPrefix::V4),
+        IpAddr::V6(address) => around(address, len).map(IpPrefix::V6),
+    });
+    range.ok_or_else(|| {
+        InvalidFilter::value("IP address", text, "use an address, or a CIDR such as 10.0.0.0/8")
+    })
+}
+
+fn port(text: &str) -> Result<u16, InvalidFilter> {
+    text.parse().map_err(|_| InvalidFilter::value("port", text, "use a number from 0 to 65535"))
+}
+
+fn cluster_name(text: &str) -> Result<String, InvalidFilter> {
+    let name = (!text.is_empty()).then(|| text.to_owned());
+    name.ok_or_else(|| InvalidFilter::value("cluster", text, "use the name of a cluster"))
+}
+
+/// A [`NamePrefix`], which can have the cluster before it, as `clusterctl observe` prints pods.
+struct PodPrefix {
+    /// Empty for all.
+    cluster: String,
+    name: NamePrefix,
+}
+
+impl PodPrefix {
+    fn new(text: &str) -> Result<Self, InvalidFilter> {
+        let (cluster, name) =
+            text.split_once('/').filter(|(_, name)| name.contains('/')).unwrap_or(("", text));
+        Ok(Self { cluster: cluster.to_owned(), name: NamePrefix::new("pod", name)? })
+    }
+
+    fn matches(&self, end: &FlowEndpoint) -> bool {
+        pod(end).is_some_and(|pod| self.name.matches(pod))
+            && (self.cluster.is_empty() || cluster(end) == Some(&self.cluster))
+    }
+}
+
+/// `<namespace>/<prefix of the name>`. An empty part matches all, and a name without `/` is in the namespace `default`.
+struct NamePrefix {
+    namespace: String,
+    prefix: String,
+}
+
+impl NamePrefix {
+    fn new(what: &'static str, text: &str) -> Result<Self, InvalidFilter> {
+        let (namespace, prefix) = text.split_once('/').unwrap_or(("default", text));
+        // No name has these characters. A port needs a filter of its own.
+        if text.is_empty() || prefix.contains(['/', ':']) {
+            return Err(InvalidFilter::value(what, text, "use NAMESPACE/NAME, or NAMESPACE/ for all"));
+        }
+        Ok(Self { namespace: namespace.to_owned(), prefix: prefix.to_owned() })
+    }
+
+    fn matches(&self, found: &NamespacedName) -> bool {
+        (self.namespace.is_empty() || found.namespace.as_str() == self.namespace)
+            && found.name.as_str().starts_with(&self.prefix)
+    }
+}

@@ -1,0 +1,156 @@
+//! Reads the flows that a client wants from the ring, at the speed of the client.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+use std::vec;
+
+use tokio::sync::watch;
+use tokio::task::yield_now;
+
+use super::filter::Filters;
+use crate::flows::flow::Flow;
+use crate::flows::ring::{CHUNK_LEN, Entry, FlowRing, LostEvents};
+
+/// The flows that a client wants.
+#[derive(Debug)]
+pub(super) struct Selection {
+    pub(super) filters: Filters,
+    pub(super) since: Option<SystemTime>,
+    pub(super) until: Option<SystemTime>,
+    pub(super) amount: Amount,
+    /// Continue with new flows.
+    pub(super) follow: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Amount {
+    /// No flows from before the request.
+    None,
+    All,
+    First(u64),
+    Last(u64),
+}
+
+/// One item for the client.
+#[derive(Clone, Debug)]
+pub(super) enum Item {
+    Flow(Arc<Flow>),
+    /// Lost between the datapath and the agent.
+    Lost(LostEvents),
+    /// Number of flows that were overwritten before the client could get them.
+    Missed(u64),
+}
+
+/// A client's position in the ring. It needs little memory, whatever the client does.
+#[derive(Debug)]
+pub(super) struct FlowReader {
+    ring: watch::Receiver<FlowRing>,
+    filters: Filters,
+    since: Option<SystemTime>,
+    until: Option<SystemTime>,
+    /// Position of the next chunk.
+    position: u64,
+    /// Position after the last flow; `u64::MAX` to follow.
+    end: u64,
+    /// How many more flows the client gets.
+    remaining: u64,
+    missed: u64,
+    chunk: vec::IntoIter<Entry>,
+}
+
+impl FlowReader {
+    pub(super) async fn new(ring: watch::Receiver<FlowRing>, selection: Selection) -> Self {
+        let Selection { filters, since, until, amount, follow } = selection;
+        let (first, end, overwritten) = {
+            let ring = ring.borrow();
+            (ring.first(), ring.end(), since.map_or(0, |since| ring.overwritten_since(since)))
+        };
+        let mut reader = Self {
+            ring,
+            filters,
+            since,
+            until,
+            position: if amount == Amount::None { end } else { first },
+            end: if follow { u64::MAX } else { end },
+            remaining: u64::MAX,
+            missed: overwritten,
+            chunk: vec::IntoIter::default(),
+        };
+        match amount {
+            Amount::First(number) => reader.remaining = number,
+            Amount::Last(number) => reader.go_to_last(number, end).await,
+            Amount::None | Amount::All => {}
+        }
+        reader
+    }
+
+    /// Returns the next item. `None` at the end, or when the agent stops.
+    pub(super) async fn next(&mut self) -> Option<Item> {
+        loop {
+            if self.missed > 0 {
+                return Some(Item::Missed(std::mem::take(&mut self.missed)));
+            }
+            if self.remaining == 0 {
+                return None;
+            }
+            while let Some(entry) = self.chunk.next() {
+                match entry {
+                    Entry::Flow(flow) if self.selects(&flow) => {
+                        self.remaining -= 1;
+                        return Some(Item::Flow(flow));
+                    }
+                    Entry::Lost(lost) if self.includes(lost.time) => return Some(Item::Lost(*lost)),
+                    Entry::Flow(_) | Entry::Lost(_) => {}
+                }
+            }
+            if self.position >= self.end {
+                return None;
+            }
+            let chunk = self.ring.borrow_and_update().read(self.position..self.end);
+            (self.missed, self.position) = (chunk.missed, chunk.end);
+            if self.missed > 0 {
+                self.ring.borrow().missed.inc_by(self.missed);
+            } else if chunk.entries.is_empty() {
+                self.ring.changed().await.ok()?;
+            }
+            self.chunk = chunk.entries.into_iter();
+            yield_now().await;
+        }
+    }
+
+    /// Goes to the position from which on the ring has `number` selected flows, or else to the first.
+    async fn go_to_last(&mut self, number: u64, end: u64) {
+        let (mut position, mut found) = (end, 0);
+        while found < number {
+            let begin = position.saturating_sub(CHUNK_LEN as u64);
+            let chunk = self.ring.borrow().read(begin..position);
+            if chunk.entries.is_empty() {
+                break;
+            }
+            for entry in chunk.entries.iter().rev() {
+                position -= 1;
+                found += u64::from(matches!(entry, Entry::Flow(flow) if self.selects(flow)));
+                if found == number {
+                    break;
+                }
+            }
+            yield_now().await;
+        }
+        self.position = position;
+        if found == number {
+            // The client wants none of the older flows.
+            self.missed = 0;
+        }
+    }
+
+    fn selects(&self, flow: &Flow) -> bool {
+        self.includes(flow.time) && self.filters.matches(flow)
+    }
+
+    fn includes(&self, time: SystemTime) -> bool {
+        self.since.is_none_or(|since| time >= since) && self.until.is_none_or(|until| time <= until)
+    }
+}
+
+#[cfg(test)]
+mod tests;

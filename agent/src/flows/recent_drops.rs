@@ -1,0 +1,62 @@
+//! Finds dropped packets of a connection among the recent flows.
+
+use std::time::{Duration, SystemTime};
+
+use landbridge_agent_api::trace::RecentDrops;
+use landbridge_agent_mesh::FirstPacket;
+use landbridge_bpf_maps::Address;
+use tokio::sync::watch;
+use tokio::task::yield_now;
+
+use super::ring::{CHUNK_LEN, Entry, FlowRing};
+use crate::flows::flow::{Flow, FlowDetails, FlowEndpoint, Verdict};
+
+/// How far back the search goes.
+const PERIOD: Duration = Duration::from_mins(5);
+
+/// Returns the packets like `packet` that this node has dropped recently; `None` if there are none.
+pub(crate) async fn recent_drops(
+    ring: &watch::Receiver<FlowRing>,
+    packet: &FirstPacket,
+    now: SystemTime,
+) -> Option<RecentDrops> {
+    let since = now.checked_sub(PERIOD)?;
+    let (mut packets, mut last) = (0, None);
+    let mut end = ring.borrow().end();
+    'search: loop {
+        let chunk = ring.borrow().read(end.saturating_sub(CHUNK_LEN as u64)..end);
+        end -= chunk.entries.len() as u64;
+        if chunk.entries.is_empty() {
+            break;
+        }
+        for entry in chunk.entries.iter().rev() {
+            let Entry::Flow(flow) = entry else { continue };
+            if flow.time < since {
+                break 'search;
+            }
+            if is_drop_of(flow, packet) {
+                packets += 1;
+                last.get_or_insert(flow.time);
+            }
+        }
+        yield_now().await;
+    }
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let last_millis_ago = millis(now.duration_since(last?).unwrap_or_default());
+    Some(RecentDrops { packets, last_millis_ago, period_millis: millis(PERIOD) })
+}
+
+fn is_drop_of(flow: &Flow, packet: &FirstPacket) -> bool {
+    let is_at = |endpoint: &Option<FlowEndpoint>, address: Address| {
+        endpoint.as_ref().is_some_and(|endpoint| Address::from(endpoint.address) == address)
+    };
+    let is_same_port = match &flow.details {
+        FlowDetails::Packet(details) if details.icmp_type.is_some() => details.icmp_type == Some(packet.port),
+        _ => flow.destination.as_ref().is_some_and(|destination| destination.port == packet.port),
+    };
+    flow.verdict == Verdict::Dropped
+        && flow.protocol == packet.protocol
+        && is_same_port
+        && is_at(&flow.source, packet.source)
+        && is_at(&flow.destination, packet.destination)
+}

@@ -1,0 +1,207 @@
+//! Keeps the flows that the monitor reads, and counts them with the metrics of Hubble.
+//!
+//! Names and labels are those of Cilium (`pkg/hubble/metrics`), so that existing dashboards work.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use landbridge_agent_api::hubble::flow::{DropReason, Verdict};
+use landbridge_bpf_maps::EventKind;
+use landbridge_daemon::metrics::Registry;
+use landbridge_daemon::metrics::metrics::counter::Counter;
+use landbridge_daemon::metrics::metrics::family::Family;
+use tokio::sync::watch;
+
+use super::hubble::message::{
+    icmp_name, icmp6_name, ip_version, is_reply, packet, protocol_name, tcp_flags, verdict,
+};
+use super::ring::FlowRing;
+use crate::flows::flow::{Flow, ICMP, ICMP6, TCP, trace_point_name};
+
+/// Ports with a time series of their own. Packets to others are counted for the port `other`, because a port scan could
+/// create tens of thousands.
+const MAX_PORTS: usize = 1000;
+
+/// Name and value of each label.
+type Labels<const N: usize> = [(&'static str, String); N];
+
+pub(crate) struct FlowRecorder {
+    ring: watch::Sender<FlowRing>,
+    counters: Counters,
+    ports: BTreeSet<(u8, u16)>,
+}
+
+#[derive(Default)]
+struct Counters {
+    flows: Family<Labels<4>, Counter>,
+    drops: Family<Labels<2>, Counter>,
+    tcp_flags: Family<Labels<2>, Counter>,
+    ports: Family<Labels<2>, Counter>,
+    icmp: Family<Labels<2>, Counter>,
+    lost: Family<Labels<1>, Counter>,
+}
+
+impl FlowRecorder {
+    /// Creates a recorder with a buffer of this size, and a reader of the buffer.
+    pub(crate) fn new(buffer_bytes: usize, registry: &mut Registry) -> (Self, watch::Receiver<FlowRing>) {
+        let counters = Counters::default();
+        counters.register(registry);
+        let mut ring = FlowRing::new(buffer_bytes);
+        ring.missed = counters.lost.get_or_create(&[("source", "hubble_ring_buffer".to_owned())]).clone();
+        let (ring, flows) = watch::channel(ring);
+        (Self { ring, counters, ports: BTreeSet::new() }, flows)
+    }
+
+    pub(crate) fn record(&mut self, flows: Vec<Arc<Flow>>) {
+        for flow in &flows {
+            self.count(flow);
+        }
+        self.ring.send_modify(|ring| flows.into_iter().for_each(|flow| ring.push(flow)));
+    }
+
+    /// Records events that the datapath reported faster than the monitor could read them.
+    pub(crate) fn record_lost(&self, count: u64) {
+        self.counters.lost.get_or_create(&lost_source()).inc_by(count);
+        self.ring.send_modify(|ring| ring.push_lost(count, SystemTime::now()));
+    }
+
+    fn count(&mut self, flow: &Flow) {
+        let Counters { flows, drops, tcp_flags: flags, ports, icmp, .. } = &self.counters;
+        let protocol = || protocol_name(flow.protocol).to_owned();
+        let (kind, sub_type) = type_name(flow);
+        let labels = [
+            ("protocol", protocol()),
+            ("type", kind.to_owned()),
+            ("subtype", sub_type.to_owned()),
+            ("verdict", verdict(flow).as_str_name().to_owned()),
+        ];
+        flows.get_or_create(&labels).inc();
+        if let Some(reason) = flow.drop_reason {
+            let reason = DropReason::try_from(i32::from(reason.0)).unwrap_or_default();
+            drops
+                .get_or_create(&[("reason", reason.as_str_name().to_owned()), ("protocol", protocol())])
+                .inc();
+        }
+        let Some(packet) = packet(flow) else { return };
+        let family = || ("family", ip_version(flow).as_str_name().to_owned());
+        if let Some(icmp_type) = packet.icmp_type {
+            let name = if flow.protocol == ICMP6 { icmp6_name(icmp_type) } else { icmp_name(icmp_type) };
+            icmp.get_or_create(&[family(), ("type", name)]).inc();
+        }
+        if verdict(flow) != Verdict::Forwarded {
+            return;
+        }
+        if flow.protocol == TCP {
+            let found = tcp_flags(packet.tcp_flags);
+            let names = [
+                (found.fin, "FIN"),
+                (found.syn && !found.ack, "SYN"),
+                (found.syn && found.ack, "SYN-ACK"),
+                (found.rst, "RST"),
+            ];
+            for (_, name) in names.into_iter().filter(|(is_set, _)| *is_set) {
+                flags.get_or_create(&[("flag", name.to_owned()), family()]).inc();
+            }
+        }
+        if is_reply(flow) == Some(false) {
+            let port = flow.destination.as_ref().map_or(0, |destination| destination.port);
+            let port = if matches!(flow.protocol, ICMP | ICMP6) { 0 } else { port };
+            let is_known = self.ports.contains(&(flow.protocol, port));
+            if !is_known && self.ports.len() < MAX_PORTS {
+                self.ports.insert((flow.protocol, port));
+            }
+            let is_counted = is_known || self.ports.contains(&(flow.protocol, port));
+            let port = if is_counted { port.to_string() } else { "other".to_owned() };
+            ports.get_or_create(&[("protocol", protocol()), ("port", port)]).inc();
+        }
+    }
+}
+
+impl Counters {
+    fn register(&self, registry: &mut Registry) {
+        registry.register("hubble_flows_processed", "Total number of flows processed", self.flows.clone());
+        registry.register("hubble_drop", "Number of drops", self.drops.clone());
+        registry.register("hubble_tcp_flags", "TCP flag occurrences", self.tcp_flags.clone());
+        let help = "Number of packets by destination port";
+        registry.register("hubble_port_distribution", help, self.ports.clone());
+        registry.register("hubble_icmp", "Number of ICMP messages", self.icmp.clone());
+        registry.register("hubble_lost_events", "Number of lost events", self.lost.clone());
+        // A counter that appears with its first loss shows no increase to `rate()`.
+        drop(self.lost.get_or_create(&lost_source()));
+    }
+}
+
+/// Returns the labels for events that were lost between the datapath and the agent.
+fn lost_source() -> Labels<1> {
+    [("source", "perf_event_ring_buffer".to_owned())]
+}
+
+/// Returns the type and the subtype in Hubble's metrics.
+fn type_name(flow: &Flow) -> (&'static str, &'static str) {
+    match flow.kind() {
+        EventKind::Drop => ("Drop", ""),
+        EventKind::Trace => {
+            ("Trace", packet(flow).and_then(|packet| packet.trace_point).map_or("", trace_point_name))
+        }
+        EventKind::PolicyVerdict => ("PolicyVerdict", ""),
+        // Hubble has no name for it.
+        EventKind::Socket => ("Unknown", "7"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_bpf_maps::Reason;
+    use landbridge_daemon::metrics::{encoding, registry};
+
+    use super::*;
+    use crate::flows::monitor::sample_flow;
+
+    #[test]
+    fn metrics_have_the_names_and_labels_of_hubble() {
+        let mut registry = registry("agent", "1.0.0");
+        let (mut recorder, flows) = FlowRecorder::new(1 << 20, &mut registry);
+        let denied = Flow {
+            verdict: crate::flows::flow::Verdict::Dropped,
+            drop_reason: Some(Reason::POLICY_DENIED),
+            ..sample_flow(EventKind::Drop)
+        };
+        let port = |port: u16| {
+            let mut flow = sample_flow(EventKind::PolicyVerdict);
+            flow.destination.as_mut().unwrap().port = port;
+            flow
+        };
+        let mut ping = Flow { protocol: ICMP, ..sample_flow(EventKind::Drop) };
+        if let crate::flows::flow::FlowDetails::Packet(packet) = &mut ping.details {
+            packet.icmp_type = Some(8);
+        }
+        let flows_to_many_ports = (1..=2000).map(port).chain([denied, ping]).map(Arc::new);
+        recorder.record(flows_to_many_ports.collect());
+        recorder.record_lost(3);
+        flows.borrow().missed.inc_by(4);
+        assert_eq!(flows.borrow().seen(), 2002);
+        let mut text = String::new();
+        encoding::text::encode(&mut text, &registry).unwrap();
+        for line in [
+            "hubble_flows_processed_total{protocol=\"TCP\",type=\"Drop\",subtype=\"\",verdict=\"DROPPED\"} 1",
+            "hubble_drop_total{reason=\"POLICY_DENIED\",protocol=\"TCP\"} 1",
+            "hubble_tcp_flags_total{flag=\"SYN-ACK\",family=\"IPv4\"} 2000",
+            "hubble_port_distribution_total{protocol=\"TCP\",port=\"443\"} 1",
+            "hubble_port_distribution_total{protocol=\"TCP\",port=\"other\"} 1000",
+            "hubble_lost_events_total{source=\"perf_event_ring_buffer\"} 3",
+            "hubble_lost_events_total{source=\"hubble_ring_buffer\"} 4",
+            "hubble_icmp_total{family=\"IPv4\",type=\"EchoRequest\"} 1",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line} is missing in:\n{text}");
+        }
+    }
+
+    #[test]
+    fn each_drop_reason_has_a_name_in_hubble() {
+        for reason in Reason::ALL {
+            let found = DropReason::try_from(i32::from(reason.0));
+            assert!(found.is_ok(), "{reason:?} is missing in proto/hubble/flow.proto");
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! Counts connections between workloads: serves `landbridge.traffic.v1.Traffic` from the recent flows.
+//!
+//! ```text
+//! ring ─► TrafficReader ─► TrafficCounter ─► one response for each interval ─► all clients
+//! ```
+//!
+//! - Without clients, nothing is counted. When the first client comes, the ring has the flows of the last intervals.
+//! - Intervals begin at multiples of [`INTERVAL`] on all nodes, so that an apiserver can add them up.
+
+mod counter;
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::ready;
+use futures_util::stream::{self, Stream, StreamExt};
+use landbridge_agent_api::TrafficTotals;
+use landbridge_agent_api::traffic::traffic_server::Traffic;
+use landbridge_agent_api::traffic::{WatchRequest, WatchResponse};
+use landbridge_kvstore_schema::{ClusterName, IpPrefix, NamespacedName};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::task::yield_now;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_stream::wrappers::BroadcastStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+use self::counter::{MAX_EDGES, TrafficCounter};
+use super::clients::ClientLimit;
+use super::ring::{CHUNK_LEN, Entry, FlowRing};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// How often the ring is read, so that no flows are overwritten before.
+const READ_INTERVAL: Duration = Duration::from_millis(200);
+/// How long after its time a flow may reach the ring.
+const DELAY: Duration = Duration::from_millis(250);
+/// How far back clients can ask.
+const MAX_HISTORY: Duration = Duration::from_mins(1);
+/// The same in intervals.
+const MAX_INTERVALS: usize = 30;
+/// How long flows are counted without a client. Some clients ask again and again.
+const IDLE_TIME: Duration = Duration::from_secs(10);
+/// Responses that a slow client can still get.
+const QUEUE_LEN: usize = 8;
+/// Clients that wait for their first response.
+const WAITING_LEN: usize = 8;
+
+/// A client that wants the traffic.
+struct Subscriber {
+    /// Length of the first response.
+    history: Duration,
+    reply: oneshot::Sender<Subscription>,
+}
+
+struct Subscription {
+    first: Arc<WatchResponse>,
+    next: broadcast::Receiver<Arc<WatchResponse>>,
+}
+
+/// Counts the flows in the ring while there are clients.
+pub(crate) struct TrafficReader {
+    ring: watch::Receiver<FlowRing>,
+    cluster: ClusterName,
+    /// Ranges of the node's pods.
+    pods: Vec<IpPrefix>,
+    subscribers: mpsc::Receiver<Subscriber>,
+    responses: broadcast::Sender<Arc<WatchResponse>>,
+    /// `None` without clients.
+    current: Option<CurrentInterval>,
+}
+
+struct CurrentInterval {
+    /// Position in the ring.
+    position: u64,
+    end: SystemTime,
+    counter: TrafficCounter,
+    /// The last intervals with their ends, without those before the first flow.
+    past: VecDeque<(SystemTime, Arc<WatchResponse>)>,
+    /// Since then, no flow was overwritten before it was counted.
+    complete_since: SystemTime,
+    /// When there was last a client.
+    used_at: Instant,
+}
+
+pub(crate) struct TrafficService {
+    pub(crate) subscribers: TrafficSubscribers,
+    pub(crate) clients: ClientLimit,
+    pub(crate) stop: CancellationToken,
+}
+
+/// Reaches the [`TrafficReader`].
+#[derive(Clone)]
+pub(crate) struct TrafficSubscribers(mpsc::Sender<Subscriber>);
+
+impl TrafficReader {
+    pub(crate) fn new(
+        ring: watch::Receiver<FlowRing>,
+        cluster: ClusterName,
+        pods: Vec<IpPrefix>,
+    ) -> (Self, TrafficSubscribers) {
+        let (sender, subscribers) = mpsc::channel(WAITING_LEN);
+        let (responses, _) = broadcast::channel(QUEUE_LEN);
+        (Self { ring, cluster, pods, subscribers, responses, current: None }, TrafficSubscribers(sender))
+    }
+
+    /// Never returns.
+    pub(crate) async fn run(mut self) -> ! {
+        let mut ticks = interval(READ_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                Some(subscriber) = self.subscribers.recv() => self.admit(subscriber).await,
+                _ = ticks.tick(), if self.current.is_some() => {
+                    self.stop_if_idle();
+                    self.read(SystemTime::now()).await;
+                }
+                else => std::future::pending().await,
+            }
+        }
+    }
+
+    async fn admit(&mut self, Subscriber { history, reply }: Subscriber) {
+        if self.current.is_none() {
+            self.start(SystemTime::now()).await;
+        }
+        let Some(current) = &mut self.current else { return };
+        current.used_at = Instant::now();
+        let subscription = Subscription { first: current.history(history), next: self.responses.subscribe() };
+        // The client may have gone.
+        drop(reply.send(subscription));
+    }
+
+    fn stop_if_idle(&mut self) {
+        let has_clients = self.responses.receiver_count() > 0;
+        let Some(current) = &mut self.current else { return };
+        if has_clients {
+            current.used_at = Instant::now();
+        } else if current.used_at.elapsed() > IDLE_TIME {
+            self.current = None;
+        }
+    }
+
+    /// Counts the flows that are in the ring already.
+    async fn start(&mut self, now: SystemTime) {
+        // An interval that has just ended is not complete yet, so the history ends before it.
+        let begin = start_of_interval(now.checked_sub(MAX_HISTORY + DELAY).unwrap_or(SystemTime::UNIX_EPOCH));
+        let position = position_of(&self.ring, begin).await;
+        let is_complete = self.ring.borrow().overwritten_since(begin) == 0;
+        let first = self.ring.borrow().read(position..position + 1).entries.first().map(Entry::time);
+        self.current = Some(CurrentInterval {
+            position,
+            end: begin + INTERVAL,
+            counter: TrafficCounter::new(self.cluster.clone(), self.pods.clone()),
+            past: VecDeque::new(),
+            complete_since: first.filter(|_| !is_complete).unwrap_or(begin),
+            used_at: Instant::now(),
+        });
+        self.read(now).await;
+    }
+
+    /// Counts new flows, and sends a response at the end of each interval.
+    async fn read(&mut self, now: SystemTime) {
+        let Some(current) = &mut self.current else { return };
+        loop {
+            let chunk = self.ring.borrow().read(current.position..u64::MAX);
+            current.position = chunk.end;
+            current.counter.record_lost(chunk.missed);
+            if chunk.entries.is_empty() {
+                break;
+            }
+            for entry in &chunk.entries {
+                current.finish_before(entry.time(), &self.responses);
+                current.counter.record(entry);
+            }
+            yield_now().await;
+        }
+        current.finish_before(now.checked_sub(DELAY).unwrap_or(now), &self.responses);
+        if current.end > now + 2 * INTERVAL {
+            // The clock was set back.
+            current.end = start_of_interval(now) + INTERVAL;
+        }
+    }
+}
+
+impl CurrentInterval {
+    /// If the interval has ended at `time`, sends its response and begins the next one.
+    fn finish_before(&mut self, time: SystemTime, responses: &broadcast::Sender<Arc<WatchResponse>>) {
+        if time < self.end {
+            return;
+        }
+        let response = Arc::new(self.counter.finish(INTERVAL));
+        self.past.push_back((self.end, Arc::clone(&response)));
+        if self.past.len() > MAX_INTERVALS {
+            self.past.pop_front();
+        }
+        self.end = start_of_interval(time) + INTERVAL;
+        // There may be no client any more.
+        drop(responses.send(response));
+    }
+
+    /// Returns the traffic of this time before the current interval, and at least the last interval.
+    fn history(&self, duration: Duration) -> Arc<WatchResponse> {
+        let now = self.end.checked_sub(INTERVAL).unwrap_or(self.end);
+        let duration = duration.clamp(INTERVAL, MAX_HISTORY);
+        let begin = now.checked_sub(duration).unwrap_or(SystemTime::UNIX_EPOCH);
+        let mut totals = TrafficTotals::default();
+        for (_, response) in self.past.iter().filter(|(end, _)| *end > begin) {
+            totals.add(WatchResponse::clone(response));
+        }
+        if let Some((_, last)) = self.past.back() {
+            totals.add_reporting(&last.reporting_clusters);
+        }
+        let covered = now.duration_since(self.complete_since.max(begin)).unwrap_or_default();
+        let interval_millis = covered.as_millis().try_into().unwrap_or(u32::MAX).max(1);
+        Arc::new(WatchResponse { interval_millis, ..totals.finish(MAX_EDGES) })
+    }
+}
+
+impl TrafficSubscribers {
+    /// Returns the traffic of each interval from the last full one. `None` if the agent is stopping.
+    async fn subscribe(&self, history: Duration) -> Option<Subscription> {
+        let (reply, subscription) = oneshot::channel();
+        self.0.send(Subscriber { history, reply }).await.ok()?;
+        subscription.await.ok()
+    }
+}
+
+#[tonic::async_trait]
+impl Traffic for TrafficService {
+    type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
+
+    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let WatchRequest { service, history_millis } = request.into_inner();
+        if !service.is_empty() && service.parse::<NamespacedName>().is_err() {
+            let message = format!("invalid service {service:?}: use NAMESPACE/NAME");
+            return Err(Status::invalid_argument(message));
+        }
+        let client = self.clients.admit()?;
+        let subscription = self.subscribers.subscribe(Duration::from_millis(history_millis.into())).await;
+        let Subscription { first, next } =
+            subscription.ok_or_else(|| Status::unavailable("the agent is stopping"))?;
+        // A client that is too slow misses whole intervals.
+        let next = BroadcastStream::new(next).filter_map(|response| ready(response.ok()));
+        let responses = stream::iter([first]).chain(next).map(move |response| {
+            let _until_the_end = &client;
+            Ok(only(&service, &response))
+        });
+        Ok(Response::new(Box::pin(responses.take_until(self.stop.clone().cancelled_owned()))))
+    }
+}
+
+/// Returns the response with the edges of one service, or with all.
+fn only(service: &str, response: &WatchResponse) -> WatchResponse {
+    if service.is_empty() {
+        return response.clone();
+    }
+    let WatchResponse { interval_millis, omitted_edges, lost_events, .. } = *response;
+    WatchResponse {
+        interval_millis,
+        edges: response.edges.iter().filter(|edge| edge.service == service).cloned().collect(),
+        omitted_edges,
+        missing_nodes: response.missing_nodes.clone(),
+        lost_events,
+        reporting_clusters: response.reporting_clusters.clone(),
+    }
+}
+
+/// Returns the position of the first flow at or after `time`.
+async fn position_of(ring: &watch::Receiver<FlowRing>, time: SystemTime) -> u64 {
+    let mut position = ring.borrow().end();
+    loop {
+        let chunk = ring.borrow().read(position.saturating_sub(CHUNK_LEN as u64)..position);
+        let later = chunk.entries.iter().rev().take_while(|entry| entry.time() >= time).count();
+        position -= later as u64;
+        if later < chunk.entries.len() || chunk.entries.is_empty() {
+            return position;
+        }
+        yield_now().await;
+    }
+}
+
+fn start_of_interval(time: SystemTime) -> SystemTime {
+    let since_1970 = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let interval = INTERVAL.as_secs();
+    SystemTime::UNIX_EPOCH + Duration::from_secs(since_1970.as_secs() / interval * interval)
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_bpf_maps::{EventKind, TracePoint};
+
+    use super::*;
+    use crate::flows::flow::{Flow, FlowDetails};
+    use crate::flows::monitor::sample_flow;
+
+    /// A packet that opens a connection.
+    fn connection(time: SystemTime) -> Arc<Flow> {
+        let mut flow = Flow { time, ..sample_flow(EventKind::Trace) };
+        if let FlowDetails::Packet(packet) = &mut flow.details {
+            (packet.opens, packet.trace_point) = (true, Some(TracePoint::ToOverlay));
+        }
+        Arc::new(flow)
+    }
+
+    #[tokio::test]
+    async fn the_first_response_covers_the_past() {
+        // At any time of an interval.
+        for millis in [0, 100, 250, 1_999] {
+            let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000) + Duration::from_millis(millis);
+            let (ring, flows) = watch::channel(FlowRing::new(1 << 20));
+            ring.send_modify(|ring| {
+                for age in [50, 20, 20] {
+                    ring.push(connection(now - Duration::from_secs(age)));
+                }
+            });
+            let pods = vec!["10.1.1.0/24".parse().unwrap()];
+            let (mut reader, _) = TrafficReader::new(flows, ClusterName::new("a").unwrap(), pods);
+            reader.start(now).await;
+            for (seconds, expected) in [(0, 0), (30, 2), (60, 3)] {
+                let first = reader.current.as_ref().unwrap().history(Duration::from_secs(seconds));
+                let connections = first.edges.iter().map(|edge| edge.connections).sum::<u64>();
+                let found = (connections, u64::from(first.interval_millis));
+                assert_eq!(found, (expected, 1000 * seconds.max(2)), "{seconds} s, after {millis} ms");
+            }
+        }
+    }
+}

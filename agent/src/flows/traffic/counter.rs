@@ -1,0 +1,420 @@
+//! Counts the connections between workloads. Pure.
+//!
+//! | flow | meaning |
+//! |---|---|
+//! | trace of a packet that opens a connection | a connection |
+//! | trace of the first reply | its latency |
+//! | call of a service by a socket | the service of the next connections to that backend |
+//! | drop | a drop |
+//!
+//! Each connection counts once in the whole mesh. The node of the source counts those of its pods. The node of the
+//! destination counts all others, and also those of other nodes' pods, which are
+//! [marked](landbridge_agent_api::traffic::Edge::counted_by_destination): they are needed only if the cluster of the source
+//! reports nothing.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use landbridge_agent_api::traffic::{DropCount, Edge, LatencyBucket, WatchResponse};
+use landbridge_agent_api::{TrafficTotals, latency_bound};
+use landbridge_agent_mesh::{AddressName, PolicyExplanation};
+use landbridge_bpf_maps::{EventKind, Reason, SocketPoint, TracePoint};
+use landbridge_kvstore_schema::{ClusterName, IpPrefix};
+
+use super::super::hubble::message::{is_reply, protocol_name};
+use super::super::ring;
+use super::super::workload::{is_outside, is_pod, workload};
+use crate::flows::flow::{Flow, FlowDetails, FlowEndpoint, PacketDetails, SocketDetails, TCP};
+
+/// Edges in a response.
+pub(super) const MAX_EDGES: usize = 1000;
+/// Pairs of addresses in an interval. When there are more, those with the least traffic are left out.
+const MAX_PAIRS: usize = 16_384;
+/// Connections that wait for their first reply. The latency of others is not measured.
+const MAX_OPENING: usize = 16_384;
+/// How long a connection waits.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Calls of services that are remembered.
+const MAX_CALLS: usize = 16_384;
+/// Longest time between the call of a service and the first TCP packet to its backend.
+const TCP_CALL_LIFETIME: Duration = Duration::from_secs(10);
+/// The first port that Linux gives to clients.
+const FIRST_CLIENT_PORT: u16 = 32_768;
+
+/// The traffic of an interval so far, and what the next intervals need.
+pub(super) struct TrafficCounter {
+    /// Cluster of this node.
+    cluster: ClusterName,
+    /// Ranges of the node's pods.
+    pods: Vec<IpPrefix>,
+    pairs: HashMap<PairKey, Pair>,
+    omitted: u32,
+    lost: u64,
+    opening: HashMap<Client, Opening>,
+    calls: HashMap<Call, Arc<Flow>>,
+    /// Time of the newest flow.
+    now: SystemTime,
+}
+
+/// Two addresses that exchange packets. All addresses outside of the mesh are one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct PairKey {
+    source: IpAddr,
+    destination: IpAddr,
+    port: u16,
+    protocol: u8,
+    /// Address of the called service.
+    service: Option<IpAddr>,
+    by_destination: bool,
+}
+
+struct Pair {
+    /// Any flow of the pair: it has the names.
+    flow: Arc<Flow>,
+    /// Whether the flow is a reply.
+    is_backwards: bool,
+    /// The socket that called the service.
+    call: Option<Arc<Flow>>,
+    connections: u64,
+    /// Number of measured times by [`latency_bound`].
+    latencies: Vec<(u32, u64)>,
+    drops: Vec<Drops>,
+}
+
+struct Drops {
+    reason: Reason,
+    packets: u64,
+    policy: Option<Arc<PolicyExplanation>>,
+}
+
+/// The side that opened a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Client {
+    address: IpAddr,
+    port: u16,
+    protocol: u8,
+}
+
+struct Opening {
+    key: PairKey,
+    flow: Arc<Flow>,
+}
+
+/// A pod or node that calls a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Call {
+    source: IpAddr,
+    backend: IpAddr,
+    port: u16,
+    protocol: u8,
+}
+
+impl TrafficCounter {
+    pub(super) fn new(cluster: ClusterName, pods: Vec<IpPrefix>) -> Self {
+        Self {
+            cluster,
+            pods,
+            pairs: HashMap::new(),
+            omitted: 0,
+            lost: 0,
+            opening: HashMap::new(),
+            calls: HashMap::new(),
+            now: SystemTime::UNIX_EPOCH,
+        }
+    }
+
+    pub(super) fn record(&mut self, entry: &ring::Entry) {
+        match entry {
+            ring::Entry::Flow(flow) => self.record_flow(flow),
+            ring::Entry::Lost(events) => self.record_lost(events.count),
+        }
+    }
+
+    pub(super) const fn record_lost(&mut self, count: u64) {
+        self.lost = self.lost.saturating_add(count);
+    }
+
+    /// Returns the traffic since the last call, which was `duration` ago.
+    pub(super) fn finish(&mut self, duration: Duration) -> WatchResponse {
+        let mut totals = TrafficTotals::default();
+        totals.add(WatchResponse {
+            interval_millis: duration.as_millis().try_into().unwrap_or(u32::MAX),
+            omitted_edges: std::mem::take(&mut self.omitted),
+            lost_events: std::mem::take(&mut self.lost),
+            ..WatchResponse::default()
+        });
+        for (key, pair) in self.pairs.drain() {
+            totals.add_edge(pair.into_edge(&key, &self.cluster));
+        }
+        let now = self.now;
+        self.opening.retain(|_, opening| age(&opening.flow, now) < REPLY_TIMEOUT);
+        let mut response = totals.finish(MAX_EDGES);
+        response.reporting_clusters = vec![self.cluster.to_string()];
+        response
+    }
+
+    fn record_flow(&mut self, flow: &Arc<Flow>) {
+        self.now = self.now.max(flow.time);
+        match &flow.details {
+            FlowDetails::Socket(socket) => self.record_call(flow, socket),
+            FlowDetails::Packet(packet) => match packet.kind {
+                EventKind::Drop => self.record_drop(flow, packet),
+                EventKind::Trace if packet.opens => self.record_connection(flow, packet),
+                EventKind::Trace if packet.is_reply == Some(true) => self.record_reply(flow),
+                _ => {}
+            },
+        }
+    }
+
+    fn record_connection(&mut self, flow: &Arc<Flow>, packet: &PacketDetails) {
+        let (Some(source), Some(destination)) = (&flow.source, &flow.destination) else { return };
+        let is_of_pod = is_pod(source);
+        let is_of_this_node = is_of_pod && self.pods.iter().any(|range| range.contains(source.address));
+        // Packets of other sources pass several trace points. Only the last one counts.
+        if !is_of_this_node && packet.trace_point != Some(TracePoint::ToEndpoint) {
+            return;
+        }
+        let call = self.call(flow, source, destination);
+        let mut key = PairKey::new(source, destination, flow.protocol);
+        key.by_destination = is_of_pod && !is_of_this_node;
+        key.service = call.as_deref().and_then(called).map(|service| service.address);
+        let pair = self.pair(key, flow, false);
+        pair.connections += 1;
+        pair.call = pair.call.take().or(call);
+        if self.opening.len() < MAX_OPENING {
+            let client = Client { address: source.address, port: source.port, protocol: flow.protocol };
+            self.opening.insert(client, Opening { key, flow: Arc::clone(flow) });
+        }
+    }
+
+    /// Returns the call of a service that has led to a connection.
+    fn call(&self, flow: &Flow, source: &FlowEndpoint, destination: &FlowEndpoint) -> Option<Arc<Flow>> {
+        let call = Call::new(source, destination, flow.protocol);
+        let call = self.calls.get(&call)?;
+        // Each TCP connection has a call of its own. Datagrams of a socket share one.
+        let is_recent = flow.protocol != TCP || age(call, flow.time) < TCP_CALL_LIFETIME;
+        is_recent.then(|| Arc::clone(call))
+    }
+
+    fn record_reply(&mut self, flow: &Arc<Flow>) {
+        let (Some(server), Some(client)) = (&flow.source, &flow.destination) else { return };
+        let client = Client { address: client.address, port: client.port, protocol: flow.protocol };
+        let Some(opening) = self.opening.remove(&client) else { return };
+        let expected = opening.flow.destination.as_ref().map(|server| server.address);
+        // The reply can have the address of the service that the client called.
+        let is_service = matches!(server.name.as_deref(), Some(AddressName::Service(_)));
+        if expected != Some(server.address) && !is_service {
+            self.opening.insert(client, opening);
+            return;
+        }
+        let mut key = opening.key;
+        if is_service && key.service.is_none() {
+            key.service = Some(server.address);
+            self.assign_to_service(&opening, key, flow);
+        }
+        let latency = flow.time.duration_since(opening.flow.time).unwrap_or_default();
+        let bound = latency_bound(latency.as_micros().try_into().unwrap_or(u32::MAX));
+        let pair = self.pair(key, &opening.flow, false);
+        match pair.latencies.binary_search_by_key(&bound, |(bound, _)| *bound) {
+            Ok(index) => pair.latencies[index].1 += 1,
+            Err(index) => pair.latencies.insert(index, (bound, 1)),
+        }
+    }
+
+    /// Moves a connection to the service that its first reply names.
+    ///
+    /// The datapath translates the packets of applications whose sockets it cannot reach, such as virtual machines.
+    fn assign_to_service(&mut self, opening: &Opening, key: PairKey, reply: &Arc<Flow>) {
+        if let (Some(source), Some(backend)) = (&opening.flow.source, &opening.flow.destination) {
+            self.remember_call(Call::new(source, backend, reply.protocol), reply);
+        }
+        let mut moved = 0;
+        if let Entry::Occupied(mut pair) = self.pairs.entry(opening.key) {
+            moved = pair.get().connections.min(1);
+            pair.get_mut().connections -= moved;
+            if pair.get().events() == 0 && pair.get().latencies.is_empty() {
+                pair.remove();
+            }
+        }
+        let pair = self.pair(key, &opening.flow, false);
+        pair.connections += moved;
+        pair.call = Some(Arc::clone(reply));
+    }
+
+    fn remember_call(&mut self, call: Call, flow: &Arc<Flow>) {
+        if self.calls.len() >= MAX_CALLS && !self.calls.contains_key(&call) {
+            self.forget_old_calls();
+        }
+        self.calls.insert(call, Arc::clone(flow));
+    }
+
+    fn record_call(&mut self, flow: &Arc<Flow>, socket: &SocketDetails) {
+        let Some(source) = &flow.source else { return };
+        match (&flow.destination, socket.point) {
+            (Some(backend), SocketPoint::AfterForward) => {
+                self.remember_call(Call::new(source, backend, flow.protocol), flow);
+            }
+            (None, SocketPoint::BeforeForward) => {
+                let mut key = PairKey::new(source, &socket.service, flow.protocol);
+                key.service = Some(socket.service.address);
+                let pair = self.pair(key, flow, false);
+                pair.call = Some(Arc::clone(flow));
+                pair.add_drop(flow, None);
+            }
+            _ => {}
+        }
+    }
+
+    /// Removes the older half.
+    fn forget_old_calls(&mut self) {
+        let mut times: Vec<_> = self.calls.values().map(|call| call.time).collect();
+        let middle = times.len() / 2;
+        let (_, median, _) = times.select_nth_unstable(middle);
+        let median = *median;
+        self.calls.retain(|_, call| call.time > median);
+    }
+
+    fn record_drop(&mut self, flow: &Arc<Flow>, packet: &PacketDetails) {
+        let (Some(source), Some(destination)) = (&flow.source, &flow.destination) else { return };
+        let by_ports = || source.port < destination.port && destination.port >= FIRST_CLIENT_PORT;
+        let is_backwards = is_reply(flow).unwrap_or_else(by_ports);
+        let (source, destination) = if is_backwards { (destination, source) } else { (source, destination) };
+        let call = self.call(flow, source, destination);
+        let mut key = PairKey::new(source, destination, flow.protocol);
+        key.service = call.as_deref().and_then(called).map(|service| service.address);
+        let pair = self.pair(key, flow, is_backwards);
+        pair.call = pair.call.take().or(call);
+        pair.add_drop(flow, packet.policy.as_ref());
+    }
+
+    /// Returns the counts of a pair. `flow` has its names.
+    fn pair(&mut self, key: PairKey, flow: &Arc<Flow>, is_backwards: bool) -> &mut Pair {
+        if self.pairs.len() >= MAX_PAIRS && !self.pairs.contains_key(&key) {
+            self.omit_rare_pairs();
+        }
+        self.pairs.entry(key).or_insert_with(|| Pair {
+            flow: Arc::clone(flow),
+            is_backwards,
+            call: None,
+            connections: 0,
+            latencies: Vec::new(),
+            drops: Vec::new(),
+        })
+    }
+
+    /// Removes the half with the least traffic.
+    fn omit_rare_pairs(&mut self) {
+        let mut counts: Vec<_> = self.pairs.values().map(Pair::events).collect();
+        let middle = counts.len() / 2;
+        let (_, median, _) = counts.select_nth_unstable(middle);
+        let (median, before) = (*median, self.pairs.len());
+        let mut surplus = middle;
+        self.pairs.retain(|_, pair| {
+            let is_rare = surplus > 0 && pair.events() <= median;
+            surplus -= usize::from(is_rare);
+            !is_rare
+        });
+        let omitted = u32::try_from(before - self.pairs.len()).unwrap_or(u32::MAX);
+        self.omitted = self.omitted.saturating_add(omitted);
+    }
+}
+
+impl PairKey {
+    fn new(source: &FlowEndpoint, destination: &FlowEndpoint, protocol: u8) -> Self {
+        let address = |endpoint: &FlowEndpoint| match endpoint.name.as_deref() {
+            Some(AddressName::Range(range)) => range.network(),
+            _ if is_outside(endpoint) => Ipv4Addr::UNSPECIFIED.into(),
+            _ => endpoint.address,
+        };
+        Self {
+            source: address(source),
+            destination: address(destination),
+            port: destination.port,
+            protocol,
+            service: None,
+            by_destination: false,
+        }
+    }
+}
+
+impl Call {
+    const fn new(source: &FlowEndpoint, backend: &FlowEndpoint, protocol: u8) -> Self {
+        Self { source: source.address, backend: backend.address, port: backend.port, protocol }
+    }
+}
+
+impl Pair {
+    fn events(&self) -> u64 {
+        self.connections + self.drops.iter().map(|drops| drops.packets).sum::<u64>()
+    }
+
+    fn add_drop(&mut self, flow: &Flow, policy: Option<&Arc<PolicyExplanation>>) {
+        let reason = flow.drop_reason.unwrap_or(Reason::FORWARDED);
+        let is_same = |drops: &&mut Drops| drops.reason == reason && drops.policy.as_ref() == policy;
+        if let Some(drops) = self.drops.iter_mut().find(is_same) {
+            drops.packets += 1;
+        } else {
+            self.drops.push(Drops { reason, packets: 1, policy: policy.cloned() });
+        }
+    }
+
+    fn into_edge(self, key: &PairKey, cluster: &ClusterName) -> Edge {
+        let service = self.call.as_deref().and_then(called);
+        let destination = self.flow.destination.as_ref().or(service);
+        let (source, destination) = if self.is_backwards {
+            (destination, self.flow.source.as_ref())
+        } else {
+            (self.flow.source.as_ref(), destination)
+        };
+        let service = service.and_then(|service| match service.name.as_deref() {
+            Some(AddressName::Service(name)) => Some(name.to_string()),
+            _ => None,
+        });
+        let drops = self.drops.into_iter().map(|drops| DropCount {
+            reason: drops.reason.0.into(),
+            name: drops.reason.name().to_owned(),
+            packets: drops.packets,
+            policies: drops
+                .policy
+                .iter()
+                .flat_map(|policy| &policy.policies)
+                .map(ToString::to_string)
+                .collect(),
+        });
+        let latencies = self.latencies.into_iter();
+        Edge {
+            source: source.map(|source| workload(source, cluster)),
+            destination: destination.map(|destination| workload(destination, cluster)),
+            service: service.unwrap_or_default(),
+            port: key.port.into(),
+            protocol: protocol_name(key.protocol).to_owned(),
+            connections: self.connections,
+            drops: drops.collect(),
+            latencies: latencies.map(|(up_to_micros, count)| LatencyBucket { up_to_micros, count }).collect(),
+            counted_by_destination: key.by_destination,
+            ..Edge::default()
+        }
+    }
+}
+
+/// Returns the service that a socket called, or that has sent a reply.
+fn called(flow: &Flow) -> Option<&FlowEndpoint> {
+    match &flow.details {
+        FlowDetails::Socket(socket) => Some(&socket.service),
+        FlowDetails::Packet(_) => {
+            let is_service =
+                |source: &&FlowEndpoint| matches!(source.name.as_deref(), Some(AddressName::Service(_)));
+            flow.source.as_ref().filter(is_service)
+        }
+    }
+}
+
+fn age(flow: &Flow, now: SystemTime) -> Duration {
+    now.duration_since(flow.time).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,143 @@
+//! Names the workload of an address. Pure.
+
+use landbridge_agent_api::traffic::{Kind, Workload};
+use landbridge_agent_mesh::AddressName;
+use landbridge_bpf_maps::identity;
+use landbridge_kvstore_schema::{ClusterName, NamespacedName};
+
+use crate::flows::flow::FlowEndpoint;
+
+/// Labels with the name of a workload, the best first.
+const NAME_LABELS: [&str; 3] = ["app.kubernetes.io/name", "k8s-app", "app"];
+/// The characters that Kubernetes uses in generated names (`k8s.io/apimachinery/pkg/util/rand`).
+const GENERATED: &str = "bcdfghjklmnpqrstvwxz2456789";
+/// Length of the random part in the name of a pod.
+const RANDOM_LEN: usize = 5;
+/// Lengths of the hash in the name of a `ReplicaSet`.
+const HASH_LENS: std::ops::RangeInclusive<usize> = 6..=10;
+
+/// The workload of a pod. Agents do not know the owners of pods, so it follows from names and labels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Owner<'a> {
+    pub(crate) name: &'a str,
+    /// `None` if the name of the pod does not show it.
+    pub(crate) kind: Option<&'static str>,
+}
+
+/// Whether the address belongs to a pod of the mesh.
+pub(crate) fn is_pod(endpoint: &FlowEndpoint) -> bool {
+    !is_outside(endpoint) && matches!(endpoint.name.as_deref(), Some(AddressName::Pod { .. }))
+}
+
+/// Whether the address is outside of the mesh. A packet from there may have the address of the node that passed it on.
+pub(crate) fn is_outside(endpoint: &FlowEndpoint) -> bool {
+    endpoint.identity == identity::WORLD
+        || endpoint.name.as_deref().is_none_or(|name| matches!(name, AddressName::Range(_)))
+}
+
+/// Returns the workload with this address; `cluster` is that of this node.
+pub(crate) fn workload(endpoint: &FlowEndpoint, cluster: &ClusterName) -> Workload {
+    let workload = |cluster: &str, namespace: &str, name: &str, kind: Kind| Workload {
+        cluster: cluster.to_owned(),
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        kind: kind.into(),
+    };
+    let world = |name: &str| workload("", "", name, Kind::World);
+    let is_known = |name: &&AddressName| matches!(name, AddressName::Range(_)) || !is_outside(endpoint);
+    match endpoint.name.as_deref().filter(is_known) {
+        None => world("world"),
+        Some(AddressName::Range(range)) => world(&range.to_string()),
+        Some(AddressName::Node(node)) => workload(node.cluster.as_str(), "", node.node.as_str(), Kind::Node),
+        Some(AddressName::Service(service)) => {
+            workload(cluster.as_str(), service.namespace.as_str(), service.name.as_str(), Kind::Service)
+        }
+        Some(AddressName::Pod { cluster, pod: Some(pod) }) => {
+            workload(cluster.as_str(), pod.namespace.as_str(), Owner::of(pod, endpoint).name, Kind::Pod)
+        }
+        Some(AddressName::Pod { cluster, pod: None }) => {
+            workload(cluster.as_str(), "", &endpoint.address.to_string(), Kind::Pod)
+        }
+    }
+}
+
+impl<'a> Owner<'a> {
+    /// Takes the name without the parts that controllers have generated; for other pods, the name in their labels.
+    pub(crate) fn of(pod: &'a NamespacedName, endpoint: &'a FlowEndpoint) -> Self {
+        let name = pod.name.as_str();
+        let label = |key: &&str| {
+            let label = endpoint.labels().find(|label| label.key() == *key && !label.value().is_empty())?;
+            Some(label.value())
+        };
+        without_random_part(name).unwrap_or_else(|| Self {
+            name: NAME_LABELS.iter().find_map(label).unwrap_or_else(|| without_number(name)),
+            kind: None,
+        })
+    }
+}
+
+/// Returns the Deployment, `DaemonSet` or Job of a pod.
+fn without_random_part(name: &str) -> Option<Owner<'_>> {
+    let is_generated = |part: &str| part.chars().all(|char| GENERATED.contains(char));
+    let (owner, random) = name.rsplit_once('-')?;
+    if random.len() != RANDOM_LEN || !is_generated(random) || owner.is_empty() {
+        return None;
+    }
+    let deployment = owner.rsplit_once('-').filter(|(deployment, hash)| {
+        !deployment.is_empty() && HASH_LENS.contains(&hash.len()) && is_generated(hash)
+    });
+    Some(match deployment {
+        Some((name, _)) => Owner { name, kind: Some("Deployment") },
+        None => Owner { name: owner, kind: None },
+    })
+}
+
+/// Returns the name of the `StatefulSet` of a pod.
+fn without_number(name: &str) -> &str {
+    match name.rsplit_once('-') {
+        Some((set, number)) if !set.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) => set,
+        _ => name,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use landbridge_kvstore_schema::Labels;
+
+    use super::*;
+
+    fn name_of(pod: &str, labels: &str) -> String {
+        let cluster = ClusterName::new("a").unwrap();
+        let name = AddressName::Pod {
+            cluster: cluster.clone(),
+            pod: Some(NamespacedName::new("shop", pod).unwrap()),
+        };
+        let endpoint = FlowEndpoint {
+            address: [10, 1, 1, 3].into(),
+            port: 0,
+            identity: 65_800,
+            name: Some(Arc::new(name)),
+            labels: Some(labels.parse::<Labels>().unwrap()),
+        };
+        workload(&endpoint, &cluster).name
+    }
+
+    #[test]
+    fn pods_have_the_name_of_their_controller() {
+        for (pod, labels, expected) in [
+            ("web-7d4b9c6f5d-x2x9k", "k8s:app=shop;", "web"),
+            ("web-canary-7d4b9c6f5d-x2x9k", "", "web-canary"),
+            ("node-exporter-x2x9k", "", "node-exporter"),
+            ("db-0", "", "db"),
+            ("cart-1", "k8s:app=basket;", "basket"),
+            ("cart-1", "k8s:app=basket;k8s:app.kubernetes.io/name=cart;", "cart"),
+            ("client-a1", "", "client-a1"),
+            ("web-proxy", "", "web-proxy"),
+            ("0", "", "0"),
+        ] {
+            assert_eq!(name_of(pod, labels), expected, "{pod}");
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! Linux, apart from BPF: interfaces, routes, kernel parameters, namespaces and files.
+
+pub(crate) mod files;
+pub(crate) mod firewall;
+pub(crate) mod heap;
+pub(crate) mod local_ports;
+pub(crate) mod netlink;
+pub(crate) mod network_namespace;
+pub(crate) mod node_network;
+pub(crate) mod pod_cidr;
+pub(crate) mod routes;
+pub(crate) mod sysctl;

@@ -1,0 +1,229 @@
+//! The overlay interface and the network settings of the node.
+//!
+//! ```text
+//! lb_vxlan   has the router and the health address; BPF programs choose the tunnel of each packet
+//! eth0 …     the uplinks, which the agent does not configure
+//! ```
+//!
+//! An existing overlay interface is taken over, so that a restart of the agent changes nothing.
+
+mod egress_interfaces;
+mod uplink;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use landbridge_agent_mesh::TUNNEL_PORT;
+use landbridge_kvstore_schema::IpPrefix;
+use tracing::{info, warn};
+
+pub(crate) use self::uplink::{UplinkError, Uplinks};
+
+use self::egress_interfaces::egress_interfaces;
+use crate::host::netlink::{Interface, InterfaceKind, Netlink, NetlinkError};
+use crate::host::pod_cidr::PodCidr;
+use crate::host::sysctl::{self, SysctlError};
+
+pub(crate) const OVERLAY_INTERFACE: &str = "lb_vxlan";
+pub(crate) const OVERLAY_PORT: u16 = TUNNEL_PORT;
+/// Bytes that a tunnel over IPv4 adds to a packet: Ethernet 14, VXLAN 8, UDP 8, IPv4 20.
+const OVERLAY_OVERHEAD: u32 = 50;
+/// An IPv6 header is longer than an IPv4 header by this many bytes.
+const LONGER_HEADER: u32 = 20;
+
+/// Why an interface cannot be configured.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NodeNetworkError {
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+    #[error(transparent)]
+    Sysctl(#[from] SysctlError),
+    #[error(
+        "MTU {mtu} is too small: tunnels need {needed} bytes or more; raise the MTU of all uplinks ({uplinks}), or --mtu"
+    )]
+    Mtu { uplinks: Uplinks, mtu: u32, needed: u32 },
+    #[error(
+        "another interface or program uses UDP port {OVERLAY_PORT}, which {OVERLAY_INTERFACE} needs: remove it, for example \
+         `ip link delete flannel.1` or `cilium_vxlan`"
+    )]
+    PortTaken(#[source] NetlinkError),
+}
+
+/// How packets of pods reach other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Routing {
+    /// VXLAN tunnels, over any network
+    Overlay,
+    /// No tunnels: the network must have a route to the pods of every node
+    Direct,
+}
+
+/// Settings of the configured network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NodeNetwork {
+    /// Index of the overlay interface.
+    pub(crate) overlay: u32,
+    pub(crate) routing: Routing,
+    /// MTU of pod interfaces in bytes.
+    pub(crate) pod_mtu: u32,
+    /// Largest packet that fits into a tunnel to another node of the cluster, in bytes.
+    pub(crate) overlay_mtu: u32,
+    /// Largest packet that fits into a tunnel over IPv4, in bytes.
+    pub(crate) overlay_mtu4: u32,
+}
+
+impl NodeNetwork {
+    /// Creates the overlay interface if necessary, and sets addresses and kernel parameters.
+    ///
+    /// `mtu` replaces the smallest one of the uplinks, if it is smaller.
+    ///
+    /// # Errors
+    /// [`NodeNetworkError`]. The next start continues with what exists by then.
+    pub(crate) async fn set_up(
+        netlink: &Netlink,
+        uplinks: &Uplinks,
+        cidr: PodCidr,
+        routing: Routing,
+        mtu: Option<u32>,
+    ) -> Result<Self, NodeNetworkError> {
+        let mtu = uplinks.iter().map(|uplink| uplink.mtu).chain(mtu).min().unwrap_or_default();
+        let (overhead, smallest) =
+            if cidr.has_ipv4() && uplinks.iter().any(|uplink| uplink.addresses[0].is_some()) {
+                (OVERLAY_OVERHEAD, SMALLEST_MTU)
+            } else {
+                (OVERLAY_OVERHEAD + LONGER_HEADER, SMALLEST_MTU6)
+            };
+        let needed = overhead + smallest;
+        if mtu < needed {
+            return Err(NodeNetworkError::Mtu { uplinks: uplinks.clone(), mtu, needed });
+        }
+        let overlay_mtu = mtu - overhead;
+        let has_ipv6 = cidr.has_ipv6();
+        let overlay = set_up_overlay(netlink, mtu, has_ipv6).await?;
+        set_addresses(netlink, overlay, cidr).await?;
+        set_kernel_parameters(uplinks, has_ipv6)?;
+        warn_about_other_interfaces(netlink, uplinks, cidr).await?;
+        let pod_mtu = if routing == Routing::Direct { mtu } else { overlay_mtu };
+        Ok(Self { overlay, routing, pod_mtu, overlay_mtu, overlay_mtu4: mtu - OVERLAY_OVERHEAD })
+    }
+}
+
+/// Sets the kernel parameters that forwarding needs, unless they have the right value.
+pub(crate) fn set_kernel_parameters(uplinks: &Uplinks, has_ipv6: bool) -> Result<(), SysctlError> {
+    sysctl::allow_forwarding()?;
+    sysctl::accept_asymmetric_routes(OVERLAY_INTERFACE)?;
+    for uplink in uplinks.iter().filter(|uplink| sysctl::has_interface(&uplink.name)) {
+        sysctl::accept_asymmetric_routes(&uplink.name)?;
+        if has_ipv6 {
+            sysctl::accept_router_advertisements(&uplink.name)?;
+        }
+    }
+    if has_ipv6 {
+        sysctl::allow_forwarding6()?;
+    }
+    Ok(())
+}
+
+/// Logs a warning for each further interface through which packets leave the node.
+///
+/// BPF programs masquerade at the uplinks only. Through another interface, packets leave with the pod's own
+/// address, and a destination without a route to that address cannot reply.
+async fn warn_about_other_interfaces(
+    netlink: &Netlink,
+    uplinks: &Uplinks,
+    cidr: PodCidr,
+) -> Result<(), NetlinkError> {
+    let mut others = egress_interfaces(&netlink.links().await?, &netlink.routes().await?);
+    let is_uplink = |interface: &String| uplinks.iter().any(|uplink| uplink.name == *interface);
+    others.retain(|interface, _| !is_uplink(interface) && interface != OVERLAY_INTERFACE);
+    for (interface, destinations) in others {
+        let rule = |range: IpPrefix| {
+            let tool = if range.network().is_ipv4() { "iptables" } else { "ip6tables" };
+            format!("{tool} -t nat -A POSTROUTING -s {range} -o {interface} -j MASQUERADE")
+        };
+        let rules: Vec<String> = cidr.prefixes().map(rule).collect();
+        warn!(
+            interface,
+            destinations = abbreviated(&destinations),
+            %uplinks,
+            to_masquerade = rules.join(" && "),
+            "no masquerading and no external access to services at this interface, only at the uplinks"
+        );
+    }
+    Ok(())
+}
+
+/// Lists a few destinations and the number of the others. A node with BGP has thousands.
+fn abbreviated(destinations: &BTreeSet<IpPrefix>) -> String {
+    const FEW: usize = 8;
+    let mut words: Vec<String> = destinations.iter().take(FEW).map(ToString::to_string).collect();
+    if let Some(more) = destinations.len().checked_sub(FEW).filter(|more| *more > 0) {
+        words.push(format!("and {more} more"));
+    }
+    words.join(" ")
+}
+
+/// Every IPv4 host accepts packets of this size (RFC 791).
+const SMALLEST_MTU: u32 = 576;
+/// IPv6 needs this MTU on every link (RFC 8200, section 5).
+const SMALLEST_MTU6: u32 = 1280;
+
+async fn set_addresses(netlink: &Netlink, overlay: u32, cidr: PodCidr) -> Result<(), NetlinkError> {
+    let own = cidr.of_each_family(cidr.router()).chain(cidr.of_each_family(cidr.health()));
+    let wanted: Vec<_> = own.map(|ip| (ip, host_prefix_len(ip))).collect();
+    let present = netlink.addresses(overlay).await?;
+    for (address, len) in wanted.iter().filter(|address| !present.contains(address)) {
+        netlink.add_address(overlay, *address, *len).await?;
+    }
+    for (address, len) in present.iter().filter(|address| !wanted.contains(address)) {
+        warn!(interface = OVERLAY_INTERFACE, %address, "removing an address that is not in the node's PodCIDR");
+        netlink.remove_address(overlay, *address, *len).await?;
+    }
+    Ok(())
+}
+
+/// Returns the prefix length of a single address.
+pub(crate) const fn host_prefix_len(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 32 } else { 128 }
+}
+
+async fn set_up_overlay(netlink: &Netlink, mtu: u32, has_ipv6: bool) -> Result<u32, NodeNetworkError> {
+    let explain = |error: NetlinkError| {
+        if error.is_taken() { NodeNetworkError::PortTaken(error) } else { error.into() }
+    };
+    match netlink.interface(OVERLAY_INTERFACE).await? {
+        Some(Interface { kind: InterfaceKind::Overlay { port: OVERLAY_PORT }, .. }) => {}
+        Some(other) => {
+            warn!(interface = OVERLAY_INTERFACE, kind = ?other.kind, "replacing an interface of another kind");
+            netlink.remove_link(OVERLAY_INTERFACE).await?;
+            netlink.add_overlay(OVERLAY_INTERFACE, OVERLAY_PORT, mtu).await.map_err(explain)?;
+        }
+        None => {
+            netlink.add_overlay(OVERLAY_INTERFACE, OVERLAY_PORT, mtu).await.map_err(explain)?;
+            info!(interface = OVERLAY_INTERFACE, mtu, "overlay interface created");
+        }
+    }
+    let overlay = netlink.existing(OVERLAY_INTERFACE).await?;
+    if has_ipv6 {
+        sysctl::disable_link_local_address(OVERLAY_INTERFACE)?;
+    }
+    sysctl::set_ipv6(OVERLAY_INTERFACE, has_ipv6)?;
+    if !overlay.up || overlay.mtu != mtu {
+        netlink.set_up(overlay.index, Some(mtu)).await.map_err(explain)?;
+    }
+    Ok(overlay.index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lists_of_destinations_are_abbreviated() {
+        let shown = |count: u8| {
+            abbreviated(&(0..count).map(|last| IpPrefix::host([192, 0, 2, last].into())).collect())
+        };
+        assert_eq!(shown(2), "192.0.2.0/32 192.0.2.1/32");
+        assert!(shown(8).ends_with("192.0.2.7/32") && shown(200).ends_with("192.0.2.7/32 and 192 more"));
+    }
+}

@@ -1,0 +1,57 @@
+//! The interfaces through which packets leave the node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::IpPrefix;
+use rtnetlink::packet_route::link::{InfoKind, LinkMessage};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
+
+use super::uplink::{has_kind, name};
+use crate::host::routes::foreign_destination;
+
+/// Returns the destinations that are routed through each interface, without the routes of this agent.
+///
+/// A bridge without a gateway behind it is left out: it leads to local containers only.
+pub(super) fn egress_interfaces(
+    links: &[LinkMessage],
+    routes: &[RouteMessage],
+) -> BTreeMap<String, BTreeSet<IpPrefix>> {
+    let mut found: BTreeMap<String, BTreeSet<IpPrefix>> = BTreeMap::new();
+    for route in routes.iter().filter(|route| route.header.kind == RouteType::Unicast) {
+        let destination = foreign_destination(route).filter(|prefix| !is_link_local(prefix.network()));
+        let Some(destination) = destination else { continue };
+        let (interfaces, has_gateway) = next_hops(route);
+        let is_egress = |link: &&LinkMessage| {
+            interfaces.contains(&link.header.index) && (has_gateway || !has_kind(link, InfoKind::Bridge))
+        };
+        for name in links.iter().filter(is_egress).map(name) {
+            found.entry(name.to_owned()).or_default().insert(destination);
+        }
+    }
+    found
+}
+
+fn is_link_local(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    }
+}
+
+/// Returns the interfaces of a route, and whether it has a gateway.
+pub(super) fn next_hops(route: &RouteMessage) -> (Vec<u32>, bool) {
+    let (mut interfaces, mut has_gateway) = (Vec::new(), false);
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Oif(index) => interfaces.push(*index),
+            RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => has_gateway = true,
+            RouteAttribute::MultiPath(hops) => {
+                interfaces.extend(hops.iter().map(|hop| hop.interface_index));
+                has_gateway = true;
+            }
+            _ => {}
+        }
+    }
+    (interfaces, has_gateway)
+}

@@ -1,0 +1,284 @@
+//! This agent's routes to pods in the kernel.
+//!
+//! ```text
+//! 10.1.1.3 dev lb4f1b…                               a pod of this node
+//! unreachable 10.1.1.0/24                            addresses of this node that no pod has
+//! 10.2.3.0/24 dev lb_vxlan src 10.1.1.1 mtu 1450     all pods of another node
+//! ```
+//!
+//! The agent marks its routes with a protocol number. It finds them again after a restart, and never changes
+//! other routes.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use landbridge_kvstore_schema::IpPrefix;
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
+    RouteType,
+};
+
+use crate::host::netlink::{Netlink, NetlinkError};
+
+/// Used neither by `/etc/iproute2/rt_protos` nor by routing daemons.
+const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x4c);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Route {
+    /// Index of the interface. `None` if the destination is unreachable: the kernel returns ICMP errors.
+    pub(crate) interface: Option<u32>,
+    /// Source address of packets that the node itself sends.
+    pub(crate) source: Option<IpAddr>,
+    /// Set if it is smaller than the MTU of the interface.
+    pub(crate) mtu: Option<u32>,
+}
+
+impl Route {
+    /// Whether it leads to the pods of another node. Only those routes have a source.
+    pub(crate) const fn is_to_node(&self) -> bool {
+        self.source.is_some()
+    }
+}
+
+/// Routes by destination.
+pub(crate) type RouteTable = BTreeMap<IpPrefix, Route>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RouteChange {
+    /// Adds a route. Fails if another program has a route to the same destination.
+    Add(IpPrefix, Route),
+    /// Replaces this agent's route to the same destination.
+    Replace(IpPrefix, Route),
+    Remove(IpPrefix, Route),
+}
+
+/// Returns the changes that turn `actual` into `desired`. Other routes stay, unless they `may_be_gone`.
+///
+/// Additions come first, so that an address that moves between prefixes always has a route.
+pub(crate) fn plan(
+    desired: &RouteTable,
+    actual: &RouteTable,
+    may_be_gone: impl Fn(&IpPrefix, &Route) -> bool,
+) -> Vec<RouteChange> {
+    let added = desired.iter().filter_map(|(prefix, route)| match actual.get(prefix) {
+        None => Some(RouteChange::Add(*prefix, *route)),
+        Some(now) => (now != route).then_some(RouteChange::Replace(*prefix, *route)),
+    });
+    let gone =
+        actual.iter().filter(|(prefix, route)| may_be_gone(prefix, route) && !desired.contains_key(prefix));
+    added.chain(gone.map(|(prefix, route)| RouteChange::Remove(*prefix, *route))).collect()
+}
+
+impl RouteChange {
+    pub(crate) const fn route(self) -> (IpPrefix, Route) {
+        match self {
+            Self::Add(prefix, route) | Self::Replace(prefix, route) | Self::Remove(prefix, route) => {
+                (prefix, route)
+            }
+        }
+    }
+
+    /// Records a change of the kernel's routes in `table`.
+    pub(crate) fn record(self, table: &mut RouteTable) {
+        match self {
+            Self::Add(prefix, route) | Self::Replace(prefix, route) => drop(table.insert(prefix, route)),
+            Self::Remove(prefix, _) => drop(table.remove(&prefix)),
+        }
+    }
+}
+
+/// Reads this agent's routes from the kernel.
+///
+/// # Errors
+/// [`NetlinkError`].
+pub(crate) async fn read(netlink: &Netlink) -> Result<RouteTable, NetlinkError> {
+    Ok(netlink.routes().await?.iter().filter_map(from_message).collect())
+}
+
+/// Executes a change in the kernel.
+///
+/// # Errors
+/// [`NetlinkError`].
+pub(crate) async fn apply(netlink: &Netlink, change: RouteChange) -> Result<(), NetlinkError> {
+    match change {
+        RouteChange::Add(prefix, route) => {
+            netlink.add_route(message(prefix, route), &prefix.to_string()).await
+        }
+        RouteChange::Replace(prefix, route) => {
+            netlink.replace_route(message(prefix, route), &prefix.to_string()).await
+        }
+        RouteChange::Remove(prefix, route) => {
+            netlink.remove_route(message(prefix, route), &prefix.to_string()).await
+        }
+    }
+}
+
+fn message(prefix: IpPrefix, route: Route) -> RouteMessage {
+    let mut message = match prefix {
+        IpPrefix::V4(prefix) => RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(prefix.network(), prefix.len())
+            .scope(RouteScope::Link)
+            .build(),
+        // IPv6 routes have no scope.
+        IpPrefix::V6(prefix) => {
+            RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(prefix.network(), prefix.len()).build()
+        }
+    };
+    message.header.protocol = PROTOCOL;
+    match route.interface {
+        Some(interface) => message.attributes.push(RouteAttribute::Oif(interface)),
+        None => message.header.kind = RouteType::Unreachable,
+    }
+    if let Some(source) = route.source {
+        message.attributes.push(RouteAttribute::PrefSource(source.into()));
+    }
+    if let Some(mtu) = route.mtu {
+        message.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+    }
+    message
+}
+
+/// Returns the destination of a route, unless it is a route of this agent.
+pub(crate) fn foreign_destination(message: &RouteMessage) -> Option<IpPrefix> {
+    destination(message).filter(|_| message.header.protocol != PROTOCOL)
+}
+
+fn destination(message: &RouteMessage) -> Option<IpPrefix> {
+    let everywhere = match message.header.address_family {
+        AddressFamily::Inet => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        AddressFamily::Inet6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        _ => return None,
+    };
+    let network = message.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(address) => Some(ip(address)),
+        _ => None,
+    });
+    IpPrefix::new(network.unwrap_or(Some(everywhere))?, message.header.destination_prefix_length).ok()
+}
+
+/// Parses a route of this agent in the main table.
+fn from_message(message: &RouteMessage) -> Option<(IpPrefix, Route)> {
+    if message.header.protocol != PROTOCOL || message.header.table != RouteHeader::RT_TABLE_MAIN {
+        return None;
+    }
+    let mut interface = None;
+    let (mut source, mut mtu) = (None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::PrefSource(address) => source = ip(address),
+            RouteAttribute::Oif(index) => interface = Some(*index),
+            RouteAttribute::Metrics(metrics) => {
+                mtu = metrics.iter().find_map(|metric| match metric {
+                    RouteMetric::Mtu(mtu) => Some(*mtu),
+                    _ => None,
+                });
+            }
+            _ => {}
+        }
+    }
+    if message.header.kind == RouteType::Unreachable {
+        // For IPv6, the kernel adds the loopback interface.
+        interface = None;
+    } else {
+        interface?;
+    }
+    Some((destination(message)?, Route { interface, source, mtu }))
+}
+
+fn ip(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(address) => Some((*address).into()),
+        RouteAddress::Inet6(address) => Some((*address).into()),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_kvstore_schema::{Ipv4Prefix, Ipv6Prefix};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn any_table() -> impl Strategy<Value = RouteTable> {
+        let address = |is_v4: bool, third: u8, last: u8| {
+            if is_v4 {
+                IpAddr::from([10, 1, third, last])
+            } else {
+                IpAddr::from([0xfd10, 1, third.into(), 0, 0, 0, 0, last.into()])
+            }
+        };
+        let route = (any::<bool>(), any::<Option<u8>>(), any::<Option<bool>>()).prop_map(
+            move |(is_v4, interface, source)| {
+                let interface = interface.map(|index| 1 + u32::from(index % 3));
+                let source = source.map(|other| address(is_v4, u8::from(other), 1));
+                Route { interface, source, mtu: source.map(|_| 1450) }
+            },
+        );
+        let prefix = (any::<bool>(), 0u8..4, prop::sample::select(vec![16u8, 24, 32])).prop_map(
+            move |(is_v4, third, len)| match address(is_v4, third, 0) {
+                IpAddr::V4(network) => IpPrefix::V4(Ipv4Prefix::containing(network, len).unwrap()),
+                IpAddr::V6(network) => IpPrefix::V6(Ipv6Prefix::containing(network, len + 16).unwrap()),
+            },
+        );
+        prop::collection::btree_map(prefix, route, 0..6)
+    }
+
+    fn applied(actual: &RouteTable, changes: &[RouteChange]) -> RouteTable {
+        let mut table = actual.clone();
+        for change in changes {
+            match change {
+                RouteChange::Add(prefix, _) => {
+                    assert!(!table.contains_key(prefix), "an existing route is replaced, not added");
+                }
+                RouteChange::Replace(prefix, _) => {
+                    assert!(table.contains_key(prefix), "only an existing route is replaced");
+                }
+                RouteChange::Remove(prefix, route) => {
+                    assert_eq!(table.get(prefix), Some(route), "only an existing route is removed");
+                }
+            }
+            change.record(&mut table);
+        }
+        table
+    }
+
+    proptest! {
+        #[test]
+        fn plans_converge(desired in any_table(), actual in any_table()) {
+            let after = applied(&actual, &plan(&desired, &actual, |_, _| true));
+            prop_assert_eq!(&after, &desired);
+            prop_assert!(plan(&desired, &after, |_, _| true).is_empty());
+        }
+
+        /// A destination of both tables has a route after each change.
+        #[test]
+        fn plans_leave_no_gap(desired in any_table(), actual in any_table()) {
+            let changes = plan(&desired, &actual, |_, _| true);
+            for done in 0..=changes.len() {
+                let between = applied(&actual, &changes[..done]);
+                let lasting = desired.keys().filter(|prefix| actual.contains_key(prefix));
+                for prefix in lasting {
+                    prop_assert!(between.contains_key(prefix));
+                }
+            }
+        }
+
+        #[test]
+        fn messages_read_back(table in any_table()) {
+            let read: RouteTable =
+                table.iter().filter_map(|(prefix, route)| from_message(&message(*prefix, *route))).collect();
+            prop_assert_eq!(read, table);
+        }
+    }
+
+    #[test]
+    fn routes_of_other_programs_are_ignored() {
+        let prefix = "10.1.2.0/24".parse().unwrap();
+        let mut other = message(prefix, Route { interface: Some(3), source: None, mtu: None });
+        other.header.protocol = RouteProtocol::Static;
+        assert_eq!(from_message(&other), None);
+    }
+}

@@ -1,0 +1,283 @@
+//! Hubble's API, so that the tools of Cilium's users show the flows of this node.
+//!
+//! ```text
+//! monitor ──► recorder ─┬─► ring ──► reader, filters ──► observer.Observer ─┬─► Unix socket ──► hubble
+//!                       └─► metrics            nodes ──► peer.Peer         ─┴─► port 4244 ────► Hubble Relay
+//! ```
+//!
+//! - One task writes the ring and never waits for a client. Each client has a position in the ring and no queue, so
+//!   that a slow client misses flows and needs no memory.
+//! - The port has mutual TLS. A client needs a certificate of this cluster's CA for the user `hubble-<cluster>` or
+//!   `admin-<cluster>`: connected clusters have certificates of this CA, too.
+//! - The same sockets have services for `clusterctl`: `Traffic` counts connections, `Trace` follows them, `Load` opens them,
+//!   `Maps` lists the BPF maps, and `Faults` is for drills. At the port, all but the first are for `admin-<cluster>` only.
+
+mod faults;
+mod health;
+mod load;
+pub(crate) mod maps;
+pub(crate) mod node_api;
+mod revoked;
+mod tls;
+mod trace;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use landbridge_agent_api::hubble::observer::observer_server::ObserverServer;
+use landbridge_agent_api::hubble::peer::peer_server::PeerServer;
+use landbridge_agent_api::load::load_server::LoadServer;
+use landbridge_agent_api::maps::maps_server::MapsServer;
+use landbridge_agent_api::trace::trace_server::TraceServer;
+use landbridge_agent_api::traffic::traffic_server::TrafficServer;
+use landbridge_agent_mesh::NodeRef;
+use landbridge_apiserver_api::faults::faults_server::FaultsServer;
+use landbridge_bpf_loader::ConnectedSockets;
+use landbridge_daemon::local_clients;
+use landbridge_daemon::mutual_tls::{self, ServerFiles, User};
+use landbridge_kvstore_client::{KvClient, TlsFiles};
+use landbridge_kvstore_schema::ClientKey;
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tonic::service::RoutesBuilder;
+use tonic::service::interceptor::{InterceptedService, InterceptorLayer};
+use tonic::transport::Server;
+use tonic::{Request, Status};
+use tonic_health::pb::health_server::HealthServer;
+
+use self::faults::FaultService;
+use self::health::HealthService;
+use self::load::LoadService;
+use self::maps::MapService;
+use self::trace::TraceService;
+use crate::datapath::faults::FaultClient;
+use crate::datapath::view::NodeView;
+use crate::flows::clients::{ClientLimit, MAX_CLIENTS};
+use crate::flows::hubble::observer::ObserverService;
+use crate::flows::hubble::peers::PeerService;
+use crate::flows::ring::FlowRing;
+use crate::flows::traffic::{TrafficReader, TrafficService, TrafficSubscribers};
+use crate::host::pod_cidr::PodCidr;
+use crate::server::node_api::NodeSocket;
+
+/// Largest request, most of which are filters.
+const MAX_REQUEST_BYTES: usize = 16 << 10;
+/// A connection without an answer to a ping ends after the sum of both.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(15);
+/// Connections at the same time of clients that may not read flows. They get an error, but must not keep others out.
+const MAX_REFUSED: usize = 8;
+/// Time for clients to get the end of their streams when the agent stops.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Settings of the observer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HubbleConfig {
+    /// Unix socket for clients on this node.
+    pub socket: PathBuf,
+    /// Address for clients with TLS.
+    pub listen: SocketAddr,
+    /// Memory for flows, in bytes.
+    pub buffer_bytes: usize,
+}
+
+/// The sockets of the observer, and what it serves.
+pub(crate) struct HubbleServer {
+    node: Arc<NodeRef>,
+    view: NodeView,
+    faults: FaultClient,
+    ring: watch::Receiver<FlowRing>,
+    traffic: TrafficReader,
+    traffic_subscribers: TrafficSubscribers,
+    connected: Arc<ConnectedSockets>,
+    socket: NodeSocket,
+    /// `None` without certificates.
+    port: Option<(TcpListener, TlsFiles)>,
+    configured_port: u16,
+}
+
+impl HubbleServer {
+    /// Opens the sockets. Without `tls`, there is only the Unix socket.
+    ///
+    /// # Errors
+    /// If a socket is in use.
+    pub(crate) async fn bind(
+        config: &HubbleConfig,
+        tls: Option<TlsFiles>,
+        node: NodeRef,
+        (view, faults): (NodeView, FaultClient),
+        pods: PodCidr,
+        ring: watch::Receiver<FlowRing>,
+        connected: Arc<ConnectedSockets>,
+    ) -> anyhow::Result<Self> {
+        let socket = NodeSocket::bind(&config.socket);
+        let socket =
+            socket.context("cannot serve Hubble's clients: change --hubble-socket, or use --hubble false")?;
+        let port = match tls {
+            Some(files) => {
+                tls::warn_about_names(&files, &node);
+                Some((listen(config.listen).await?, files))
+            }
+            None => None,
+        };
+        let (traffic, traffic_subscribers) =
+            TrafficReader::new(ring.clone(), node.cluster.clone(), pods.prefixes().collect());
+        Ok(Self {
+            node: Arc::new(node),
+            view,
+            faults,
+            ring,
+            traffic,
+            traffic_subscribers,
+            connected,
+            socket,
+            port,
+            configured_port: config.listen.port(),
+        })
+    }
+
+    /// Serves clients until `stop`. `store` has the revoked keys.
+    ///
+    /// # Errors
+    /// If a server fails.
+    pub(crate) async fn run(self, store: KvClient, stop: CancellationToken) -> anyhow::Result<()> {
+        let administrator = format!("admin-{}", self.node.cluster);
+        // Only root can open the socket.
+        let (local, remote) =
+            (self.services(&stop, None), self.services(&stop, Some(administrator.as_str())));
+        let traffic = self.traffic.run();
+        let (listener, _path_and_lock) = self.socket.into_listener();
+        let calls = local_clients(listener);
+        let local = server().add_routes(local);
+        let local = local.serve_with_incoming_shutdown(calls, stop.clone().cancelled_owned());
+        let Some((listener, files)) = self.port else {
+            return tokio::select! {
+                served = local => Ok(served?),
+                never = traffic => never,
+            };
+        };
+
+        let users = [format!("hubble-{}", self.node.cluster), administrator];
+        let allowed = users.clone();
+        let check =
+            InterceptorLayer::new(move |request: Request<()>| check_user(&allowed, "read flows", request));
+        let remote = server().layer(check).add_routes(remote);
+        let (sender, connections) = mpsc::channel(1);
+        let revoked = watch::Sender::new(BTreeSet::new());
+        let connections =
+            mutual_tls::until_revoked(connections, revoked.subscribe(), |revoked, user, fingerprint| {
+                revoked.contains(&ClientKey { user: user.to_owned(), fingerprint })
+            });
+        let remote = remote.serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
+        let TlsFiles { ca, certificate, key, .. } = files;
+        let is_allowed = move |name: &str| users.iter().any(|user| user == name);
+        let files = ServerFiles { ca: Some(ca), certificate, key };
+        let accept = mutual_tls::accept(listener, files, is_allowed, MAX_REFUSED, sender);
+        tokio::select! {
+            served = async { tokio::try_join!(local, remote) } => Ok(served.map(drop)?),
+            never = accept => never,
+            never = revoked::follow(store, revoked) => never,
+            never = traffic => never,
+            // Clients that do not read would keep the server.
+            () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
+        }
+    }
+
+    /// Returns the services. Only `administrator` can use those that are not Hubble's, if there is one.
+    fn services(&self, stop: &CancellationToken, administrator: Option<&str>) -> tonic::service::Routes {
+        let allowed: Option<Arc<[String]>> = administrator.map(|user| [user.to_owned()].into());
+        let check = move |request: Request<()>| match &allowed {
+            Some(allowed) => check_user(allowed, "use this service", request),
+            None => Ok(request),
+        };
+        let observer = ObserverService {
+            node: Arc::clone(&self.node),
+            ring: self.ring.clone(),
+            view: self.view.clone(),
+            started_at: Instant::now(),
+            clients: ClientLimit::new(),
+        };
+        let peers = PeerService {
+            view: self.view.clone(),
+            port: self.configured_port,
+            has_tls: self.port.is_some(),
+            clients: ClientLimit::new(),
+            stop: stop.clone(),
+        };
+        let trace =
+            TraceService { node: Arc::clone(&self.node), view: self.view.clone(), flows: self.ring.clone() };
+        let traffic = TrafficService {
+            subscribers: self.traffic_subscribers.clone(),
+            clients: ClientLimit::new(),
+            stop: stop.clone(),
+        };
+        let maps = MapService { node: Arc::clone(&self.node), view: self.view.clone() };
+        let load = LoadService::new(
+            Arc::clone(&self.node),
+            self.view.clone(),
+            Arc::clone(&self.connected),
+            stop.clone(),
+        );
+        let faults = FaultService(self.faults.clone());
+        let trace = TraceServer::new(trace).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let maps = MapsServer::new(maps).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let load = LoadServer::new(load).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let faults = FaultsServer::new(faults).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let mut routes = RoutesBuilder::default();
+        routes
+            .add_service(ObserverServer::new(observer).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(PeerServer::new(peers).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(TrafficServer::new(traffic).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(InterceptedService::new(trace, check.clone()))
+            .add_service(InterceptedService::new(maps, check.clone()))
+            .add_service(InterceptedService::new(load, check.clone()))
+            .add_service(InterceptedService::new(faults, check))
+            .add_service(HealthServer::new(HealthService { stop: stop.clone() }));
+        routes.routes()
+    }
+}
+
+fn server() -> Server {
+    Server::builder()
+        .http2_keepalive_interval(Some(PING_INTERVAL))
+        .http2_keepalive_timeout(Some(PING_TIMEOUT))
+        // Hubble Relay has one connection for all its clients. Above the limit of clients, there is room for short calls.
+        .max_concurrent_streams(u32::try_from(2 * MAX_CLIENTS).ok())
+        // All clients of a relay may go away at once. By default, that ends the connection after 20 of them.
+        .http2_max_pending_accept_reset_streams(Some(2 * MAX_CLIENTS))
+}
+
+/// Listens at an address. Without IPv6 in the kernel, `[::]` stands for all IPv4 addresses.
+async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    let listener = match TcpListener::bind(address).await {
+        Err(error) if address.ip().is_unspecified() && is_without_ipv6(&error) => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await
+        }
+        bound => bound,
+    };
+    listener.with_context(|| {
+        format!("cannot listen at {address} for Hubble Relay: change --hubble-listen, or use --hubble false")
+    })
+}
+
+fn is_without_ipv6(error: &io::Error) -> bool {
+    let codes = [rustix::io::Errno::AFNOSUPPORT, rustix::io::Errno::ADDRNOTAVAIL];
+    codes.iter().any(|code| error.raw_os_error() == Some(code.raw_os_error()))
+}
+
+/// Refuses clients with a certificate of another user.
+fn check_user(allowed: &[String], action: &str, request: Request<()>) -> Result<Request<()>, Status> {
+    let name = request.extensions().get().map(User::name).unwrap_or_default();
+    if allowed.iter().any(|user| user == name) {
+        return Ok(request);
+    }
+    let allowed = allowed.join(" or ");
+    Err(Status::permission_denied(format!("{name:?} may not {action}: use a certificate for {allowed}")))
+}

@@ -1,0 +1,264 @@
+//! Serves the node API on a Unix socket, for the CNI plugin and `landbridge-agent monitor`.
+
+mod socket;
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::Map;
+use landbridge_agent_api::v1;
+use landbridge_agent_api::v1::node_server::{Node, NodeServer};
+use landbridge_daemon::chain;
+use landbridge_kvstore_schema::{ClusterName, NamespacedName, ObjectName};
+use tokio::time::timeout;
+use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Server;
+use tonic::{Request, Response, Status};
+
+pub(crate) use socket::NodeSocket;
+
+use crate::datapath::endpoints::record::{Activation, Attachment};
+use crate::datapath::endpoints::{AllocateError, EndpointClient, EndpointError};
+use crate::datapath::view::{EndpointStatus, NodeView};
+use crate::flows::monitor::{self, FlowEvent, FlowFilter, MonitorClient};
+use crate::host::netlink::Mac;
+use crate::store::feeds::PREFIXES;
+
+/// Longest wait of a call, even if its deadline is later.
+const MAX_WAIT: Duration = Duration::from_mins(1);
+/// Time before the deadline that is reserved for the response.
+const RESPONSE_TIME: Duration = Duration::from_millis(500);
+
+const IDENTITY_ADVICE: &str =
+    "check that the apiserver publishes the pod (landbridge/local/pods/) and its identity";
+const MAPS_ADVICE: &str = "check the agent's log for warnings about maps";
+
+pub(crate) struct NodeService {
+    pub(crate) cluster: ClusterName,
+    pub(crate) node: ObjectName,
+    pub(crate) endpoints: EndpointClient,
+    pub(crate) view: NodeView,
+    pub(crate) monitor: MonitorClient,
+}
+
+impl NodeService {
+    /// Serves `socket` until `stop`, and then completes the calls in progress.
+    pub(crate) async fn serve(
+        self,
+        socket: NodeSocket,
+        stop: CancellationToken,
+    ) -> Result<(), tonic::transport::Error> {
+        let (listener, _path_and_lock) = socket.into_listener();
+        let calls = UnixListenerStream::new(listener);
+        let server = Server::builder().add_service(NodeServer::new(self));
+        server.serve_with_incoming_shutdown(calls, stop.cancelled_owned()).await
+    }
+
+    /// Returns the error of a call that waited too long. `advice` applies if the store has been read.
+    fn timed_out(&self, what: &str, waited: Duration, advice: &str) -> Status {
+        let synced = self.view.status().synced_feeds;
+        let total = PREFIXES.len();
+        let advice = if synced < total {
+            format!("{synced} of {total} store prefixes are read, check the agent's log for store errors")
+        } else {
+            advice.to_owned()
+        };
+        Status::unavailable(format!("{what} after {waited:?}: {advice}"))
+    }
+}
+
+/// Flow events, converted to responses.
+type MonitorStream = Map<ReceiverStream<FlowEvent>, fn(FlowEvent) -> Result<v1::MonitorResponse, Status>>;
+
+#[tonic::async_trait]
+impl Node for NodeService {
+    type MonitorStream = MonitorStream;
+
+    async fn monitor(
+        &self,
+        request: Request<v1::MonitorRequest>,
+    ) -> Result<Response<Self::MonitorStream>, Status> {
+        let filter = FlowFilter::parse(request.get_ref()).map_err(Status::invalid_argument)?;
+        let events = self.monitor.subscribe(filter).await;
+        let events = events
+            .ok_or_else(|| Status::unavailable("the agent is stopping: try again when it has started"))?;
+        let response: fn(FlowEvent) -> _ = |event| Ok(monitor::response(event));
+        Ok(Response::new(ReceiverStream::new(events).map(response)))
+    }
+
+    async fn allocate_endpoint(
+        &self,
+        request: Request<v1::AllocateEndpointRequest>,
+    ) -> Result<Response<v1::AllocateEndpointResponse>, Status> {
+        let wait = wait(&request);
+        let request = request.into_inner();
+        let attachment = attachment(request.attachment)?;
+        let pod = NamespacedName::new(&request.namespace, &request.pod)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let uid = request.pod_uid;
+        let with_uid = if uid.is_empty() { String::new() } else { format!(" with the UID {uid:?}") };
+        let allocation = timeout(wait, self.endpoints.allocate(attachment, pod.clone(), uid)).await;
+        let allocation = allocation.map_err(|_| {
+            self.timed_out(&format!("pod {pod}{with_uid} has no identity"), wait, IDENTITY_ADVICE)
+        })?;
+        let allocation = allocation.map_err(|error| status(&error))?;
+        Ok(Response::new(v1::AllocateEndpointResponse {
+            addresses: allocation.addresses.iter().map(ToString::to_string).collect(),
+            gateways: allocation.gateways.iter().map(ToString::to_string).collect(),
+            host_interface: allocation.host_interface,
+            mtu: allocation.mtu,
+            identity: allocation.identity,
+            ingress_rate: allocation.rate_limits.ingress,
+            egress_rate: allocation.rate_limits.egress,
+        }))
+    }
+
+    async fn activate_endpoint(
+        &self,
+        request: Request<v1::ActivateEndpointRequest>,
+    ) -> Result<Response<v1::ActivateEndpointResponse>, Status> {
+        let wait = wait(&request);
+        let request = request.into_inner();
+        let attachment = attachment(request.attachment)?;
+        let activation = Activation {
+            pod_mac: mac("pod_mac", &request.pod_mac)?,
+            host_mac: mac("host_mac", &request.host_mac)?,
+            network_namespace: request.network_namespace,
+            is_rate_limited: request.rate_limited,
+            network: request.network,
+        };
+        let activated = timeout(wait, self.endpoints.activate(attachment, activation)).await;
+        let activated = activated
+            .map_err(|_| self.timed_out("the endpoint is not in the BPF maps", wait, MAPS_ADVICE))?;
+        activated.map_err(|error| status(&error))?;
+        Ok(Response::new(v1::ActivateEndpointResponse {}))
+    }
+
+    async fn delete_endpoint(
+        &self,
+        request: Request<v1::DeleteEndpointRequest>,
+    ) -> Result<Response<v1::DeleteEndpointResponse>, Status> {
+        let attachment = attachment(request.into_inner().attachment)?;
+        self.endpoints.delete(attachment).await.map_err(|error| status(&error))?;
+        Ok(Response::new(v1::DeleteEndpointResponse {}))
+    }
+
+    async fn check_endpoint(
+        &self,
+        request: Request<v1::CheckEndpointRequest>,
+    ) -> Result<Response<v1::CheckEndpointResponse>, Status> {
+        let attachment = attachment(request.into_inner().attachment)?;
+        self.endpoints.check(attachment).await.map_err(|error| status(&error))?;
+        Ok(Response::new(v1::CheckEndpointResponse {}))
+    }
+
+    async fn get_status(
+        &self,
+        _: Request<v1::GetStatusRequest>,
+    ) -> Result<Response<v1::GetStatusResponse>, Status> {
+        let endpoints = self.view.endpoints().await;
+        let endpoints = endpoints.map_err(|error| Status::unavailable(chain(&error)))?;
+        let endpoints = endpoints.into_iter().map(|EndpointStatus { record, identity }| v1::Endpoint {
+            namespace: record.namespace.to_string(),
+            pod: record.pod.to_string(),
+            addresses: vec![record.address.to_string()],
+            identity: identity.unwrap_or_default(),
+            network: record.activation.map(|activation| activation.network).unwrap_or_default(),
+            attachment: Some(v1::Attachment {
+                container_id: record.attachment.container_id,
+                interface: record.attachment.interface,
+            }),
+        });
+        Ok(Response::new(v1::GetStatusResponse {
+            cluster: self.cluster.to_string(),
+            node: self.node.to_string(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            endpoints: endpoints.collect(),
+        }))
+    }
+}
+
+fn attachment(attachment: Option<v1::Attachment>) -> Result<Attachment, Status> {
+    let attachment = attachment.filter(|attachment| !attachment.container_id.is_empty());
+    let attachment = attachment.filter(|attachment| !attachment.interface.is_empty());
+    let attachment = attachment.ok_or_else(|| Status::invalid_argument("the attachment is incomplete"))?;
+    Ok(Attachment { container_id: attachment.container_id, interface: attachment.interface })
+}
+
+fn mac(field: &str, bytes: &[u8]) -> Result<Mac, Status> {
+    Mac::try_from(bytes)
+        .map_err(|_| Status::invalid_argument(format!("{field} has {} bytes, not 6", bytes.len())))
+}
+
+fn status(error: &EndpointError) -> Status {
+    let message = chain(error);
+    match error {
+        EndpointError::Stopping | EndpointError::OldPodCidr(_) => Status::unavailable(message),
+        EndpointError::Allocate(AllocateError::Exhausted(_) | AllocateError::NoFreeId) => {
+            Status::resource_exhausted(message)
+        }
+        EndpointError::Allocate(AllocateError::OtherPod { .. } | AllocateError::NameTaken(_)) => {
+            Status::already_exists(message)
+        }
+        EndpointError::Unknown(_) => Status::not_found(message),
+        EndpointError::Broken { .. } => Status::failed_precondition(message),
+        EndpointError::Interface(_) | EndpointError::Datapath(_) | EndpointError::State(_) => {
+            Status::internal(message)
+        }
+    }
+}
+
+/// Returns how long a call may wait so that its response arrives before the deadline.
+fn wait<T>(request: &Request<T>) -> Duration {
+    let deadline = request.metadata().get("grpc-timeout").and_then(|value| value.to_str().ok());
+    let deadline = deadline.and_then(parse_timeout).map(|deadline| deadline.saturating_sub(RESPONSE_TIME));
+    deadline.unwrap_or(MAX_WAIT).min(MAX_WAIT)
+}
+
+/// Parses the `grpc-timeout` header: up to 8 digits and a unit (gRPC over HTTP/2, "Requests").
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let amount: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
+    Some(match unit {
+        "H" => Duration::from_secs(amount * 3600),
+        "M" => Duration::from_secs(amount * 60),
+        "S" => Duration::from_secs(amount),
+        "m" => Duration::from_millis(amount),
+        "u" => Duration::from_micros(amount),
+        "n" => Duration::from_nanos(amount),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_are_parsed() {
+        for (text, expected) in [
+            ("30S", Some(Duration::from_secs(30))),
+            ("1500m", Some(Duration::from_millis(1500))),
+            ("99999999u", Some(Duration::from_micros(99_999_999))),
+            ("2H", Some(Duration::from_hours(2))),
+            ("100000000n", None),
+            ("S", None),
+            ("", None),
+            ("5ä", None),
+            ("5x", None),
+        ] {
+            assert_eq!(parse_timeout(text), expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_call_ends_before_its_deadline() {
+        let mut request = Request::new(());
+        assert_eq!(wait(&request), MAX_WAIT);
+        request.metadata_mut().insert("grpc-timeout", "2000m".parse().unwrap());
+        assert_eq!(wait(&request), Duration::from_millis(1500));
+        request.metadata_mut().insert("grpc-timeout", "100m".parse().unwrap());
+        assert_eq!(wait(&request), Duration::ZERO);
+    }
+}

@@ -1,0 +1,107 @@
+//! Follows connections through this node, for `clusterctl why`.
+//!
+//! ```text
+//! TraceService ─► NodeView ─► reconciler's task: the mesh, and the BPF maps as they are now
+//!      ├────────► sockets: does a process listen?
+//!      └────────► flows: were such packets dropped recently?
+//! ```
+
+mod manifest;
+mod wire;
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use landbridge_agent_api::trace::trace_server::Trace;
+use landbridge_agent_api::trace::{
+    ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, FindRequest, FindResponse, Obstacle, Step,
+};
+use landbridge_agent_mesh::{FirstPacket, NodeRef};
+use landbridge_daemon::chain;
+use landbridge_kvstore_schema::NamespacedName;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tonic::{Request, Response, Status};
+
+use crate::datapath::view::{NodeView, QueryError, Reception};
+use crate::flows::recent_drops::recent_drops;
+use crate::flows::ring::FlowRing;
+use crate::services::sockets::{Listening, listening};
+
+pub(super) struct TraceService {
+    pub(super) node: Arc<NodeRef>,
+    pub(super) view: NodeView,
+    pub(super) flows: watch::Receiver<FlowRing>,
+}
+
+#[tonic::async_trait]
+impl Trace for TraceService {
+    async fn depart(&self, request: Request<DepartRequest>) -> Result<Response<DepartResponse>, Status> {
+        let request = request.into_inner();
+        check_node(&self.node, &request.node)?;
+        let question = wire::question(request, &self.node.cluster)?;
+        let departure = self.view.depart(question).await.map_err(|error| unavailable(&error))?;
+        let mut response = wire::departure(&departure, &self.node.node);
+        for (way, message) in departure.ways.iter().zip(&mut response.ways) {
+            message.drops = recent_drops(&self.flows, &way.packet, SystemTime::now()).await;
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn arrive(&self, request: Request<ArriveRequest>) -> Result<Response<ArriveResponse>, Status> {
+        let request = request.into_inner();
+        check_node(&self.node, &request.node)?;
+        let (packet, arrival) = wire::packet(request.packet)?;
+        let Reception { steps, pod, blocked_connections } =
+            self.view.arrive(packet, arrival).await.map_err(|error| unavailable(&error))?;
+        let mut steps: Vec<Step> = steps.iter().map(wire::step).collect();
+        if let Some((pod, namespace)) = pod {
+            let found = spawn_blocking(move || listening(&namespace, packet.protocol, packet.port)).await;
+            steps.extend(found.ok().flatten().map(|found| socket_step(&pod, &packet, found)));
+        }
+        let drops = recent_drops(&self.flows, &packet, SystemTime::now()).await;
+        Ok(Response::new(ArriveResponse { steps, drops, blocked_connections }))
+    }
+
+    async fn find(&self, _: Request<FindRequest>) -> Result<Response<FindResponse>, Status> {
+        Err(Status::unimplemented("only the apiserver knows the objects of the cluster"))
+    }
+}
+
+/// Refuses calls that are for another node.
+pub(super) fn check_node(own: &NodeRef, node: &str) -> Result<(), Status> {
+    if node.is_empty() || node == own.node.as_str() {
+        return Ok(());
+    }
+    Err(Status::invalid_argument(format!("this is the agent of node {own}, and not of {node}")))
+}
+
+pub(super) fn unavailable(error: &QueryError) -> Status {
+    Status::unavailable(chain(error))
+}
+
+/// Says whether a process of the pod listens at the port.
+fn socket_step(pod: &NamespacedName, packet: &FirstPacket, found: Listening) -> Step {
+    let port = packet.port;
+    let (text, advice) = match found {
+        Listening::Yes => (format!("a process of {pod} listens at port {port}"), None),
+        Listening::Sidecar => (format!("a sidecar of {pod} accepts the connection"), None),
+        Listening::OnlyAtLoopback => (
+            format!("the process of {pod} at port {port} accepts only connections from the pod itself"),
+            Some("let the process listen at all addresses (0.0.0.0 or ::), not at localhost".to_owned()),
+        ),
+        Listening::No { others } if others.is_empty() => (
+            format!("no process of {pod} listens at port {port}"),
+            Some("look at the log of the pod: its server may not have started".to_owned()),
+        ),
+        Listening::No { others } => {
+            let others: Vec<_> = others.iter().map(ToString::to_string).collect();
+            (
+                format!("no process of {pod} listens at port {port}"),
+                Some(format!("its processes listen at {}: use one of these ports", others.join(", "))),
+            )
+        }
+    };
+    let obstacle = advice.map(|advice| Obstacle { advice, ..Obstacle::default() });
+    Step { name: "socket".to_owned(), text, obstacle }
+}

@@ -1,0 +1,143 @@
+//! Writes a `NetworkPolicy` that allows a connection.
+
+use std::collections::BTreeMap;
+
+use landbridge_agent_mesh::{MissingPeer, MissingRule};
+use landbridge_bpf_maps::Direction;
+use landbridge_kvstore_schema::{CLUSTER_LABEL, LabelExpression, LabelOperator};
+use serde_json::{Value, json};
+
+use crate::flows::flow::{SCTP, UDP};
+
+/// Returns the manifest for the cluster of the rule's pods.
+pub(super) fn manifest(rule: &MissingRule) -> Value {
+    let MissingRule { direction, cluster, namespace, labels, expressions, peer, protocol, port } = rule;
+    let protocol = match *protocol {
+        UDP => "UDP",
+        SCTP => "SCTP",
+        _ => "TCP",
+    };
+    let (peer, peer_name) = match peer {
+        MissingPeer::Address(address) => {
+            let bits = if address.is_ipv4() { 32 } else { 128 };
+            (json!({ "ipBlock": { "cidr": format!("{address}/{bits}") } }), address.to_string())
+        }
+        MissingPeer::Pods { cluster: of, namespace: from, labels } => {
+            let mut labels = labels.clone();
+            let name = name_of(&labels, from);
+            if of != cluster {
+                labels.insert(CLUSTER_LABEL.to_owned(), of.clone());
+            }
+            let mut peer = json!({ "podSelector": { "matchLabels": labels } });
+            if from != namespace {
+                peer["namespaceSelector"] = json!({ "matchLabels": { "kubernetes.io/metadata.name": from } });
+            }
+            (peer, if of == cluster { name } else { format!("{name}-of-{of}") })
+        }
+    };
+    let own_name = name_of(labels, namespace);
+    let mut selector = json!({ "matchLabels": labels });
+    if !expressions.is_empty() {
+        selector["matchExpressions"] = expressions.iter().map(expression).collect();
+    }
+    let ports = json!([{ "protocol": protocol, "port": port }]);
+    let (name, kind, rules) = match direction {
+        Direction::Ingress => (
+            format!("{own_name}-from-{peer_name}-{port}"),
+            "Ingress",
+            json!({ "from": [peer], "ports": ports }),
+        ),
+        Direction::Egress => {
+            (format!("{own_name}-to-{peer_name}-{port}"), "Egress", json!({ "to": [peer], "ports": ports }))
+        }
+    };
+    let mut spec = json!({ "podSelector": selector, "policyTypes": [kind] });
+    spec[kind.to_lowercase()] = json!([rules]);
+    json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": { "name": object_name(&name), "namespace": namespace },
+        "spec": spec,
+    })
+}
+
+fn expression(LabelExpression { key, operator, values }: &LabelExpression) -> Value {
+    let operator = match operator {
+        LabelOperator::In => "In",
+        LabelOperator::NotIn => "NotIn",
+        LabelOperator::Exists => "Exists",
+        LabelOperator::DoesNotExist => "DoesNotExist",
+    };
+    let mut expression = json!({ "key": key.key, "operator": operator });
+    if !values.is_empty() {
+        expression["values"] = json!(values);
+    }
+    expression
+}
+
+/// A word for pods with these labels.
+fn name_of(labels: &BTreeMap<String, String>, namespace: &str) -> String {
+    let app = ["app", "app.kubernetes.io/name", "k8s-app"].iter().find_map(|key| labels.get(*key));
+    app.or_else(|| labels.values().next()).cloned().unwrap_or_else(|| format!("pods-in-{namespace}"))
+}
+
+/// Turns a text into a valid name of a Kubernetes object.
+fn object_name(text: &str) -> String {
+    const MAX_LEN: usize = 63;
+    let valid = |char: char| if char.is_ascii_alphanumeric() { char.to_ascii_lowercase() } else { '-' };
+    let name: String = text.chars().map(valid).take(MAX_LEN).collect();
+    name.trim_matches('-').to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_manifest_allows_pods_of_another_cluster() {
+        let labels = |app: &str| BTreeMap::from([("app".to_owned(), app.to_owned())]);
+        let rule = MissingRule {
+            direction: Direction::Ingress,
+            cluster: "b".to_owned(),
+            namespace: "shop".to_owned(),
+            labels: labels("db"),
+            expressions: vec![LabelExpression {
+                key: "tier".parse().unwrap(),
+                operator: LabelOperator::DoesNotExist,
+                values: Vec::new(),
+            }],
+            peer: MissingPeer::Pods {
+                cluster: "a".to_owned(),
+                namespace: "web".to_owned(),
+                labels: labels("Front_End"),
+            },
+            protocol: 6,
+            port: 5432,
+        };
+        let expected = json!({
+            "apiVersion": "networking.k8s.io/v1",
+            "kind": "NetworkPolicy",
+            "metadata": { "name": "db-from-front-end-of-a-5432", "namespace": "shop" },
+            "spec": {
+                "podSelector": {
+                    "matchLabels": { "app": "db" },
+                    "matchExpressions": [{ "key": "tier", "operator": "DoesNotExist" }],
+                },
+                "policyTypes": ["Ingress"],
+                "ingress": [{
+                    "from": [{
+                        "podSelector": { "matchLabels": { "app": "Front_End", CLUSTER_LABEL: "a" } },
+                        "namespaceSelector": { "matchLabels": { "kubernetes.io/metadata.name": "web" } },
+                    }],
+                    "ports": [{ "protocol": "TCP", "port": 5432 }],
+                }],
+            },
+        });
+        assert_eq!(manifest(&rule), expected);
+        let address = MissingPeer::Address("2001:db8::1".parse().unwrap());
+        let rule = MissingRule { direction: Direction::Egress, peer: address, ..rule };
+        let manifest = manifest(&rule);
+        assert_eq!(manifest["metadata"]["name"], "db-to-2001-db8--1-5432");
+        assert_eq!(manifest["spec"]["egress"][0]["to"][0]["ipBlock"]["cidr"], "2001:db8::1/128");
+    }
+}

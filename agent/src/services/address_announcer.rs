@@ -1,0 +1,235 @@
+//! Announces load balancer addresses in the networks of the node.
+//!
+//! ```text
+//! reconciler ── wanted ──► AddressClaims (pure) ── Take, Release ──► kernel: proxy neighbours
+//!     ▲                      ▲   │ └── Ask, Announce ──► sockets ──► other hosts
+//!     │                      └───┼────── answers ◄──────────┘
+//!     └── held: routes ◄─────────┘
+//! ```
+//!
+//! The kernel answers ARP and neighbour solicitations for the addresses that it has as proxy neighbours (`ip neighbour show
+//! proxy`), and continues while no agent runs. For IPv4, it needs a route to another interface, too. The reconciler adds it when
+//! the node has the address, not before: the route would cut the node off from another machine with this address.
+
+mod arp;
+mod ndp;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use landbridge_agent_mesh::{AddressClaims, ClaimAction, MacAddress};
+use landbridge_daemon::chain;
+use tokio::sync::watch;
+use tokio::time::{sleep, sleep_until};
+use tracing::{info, warn};
+
+use self::arp::ArpSocket;
+use self::ndp::NdpSocket;
+use crate::datapath::reconciler::{AddressStatus, WantedAddresses};
+use crate::host::netlink::{Netlink, NetlinkError};
+use crate::host::node_network::Uplinks;
+use crate::host::sysctl;
+
+/// Packets that are read before something else is done, so that a flood of them does not delay it.
+const BATCH_LEN: usize = 64;
+/// Pause after an error.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) struct AddressAnnouncer {
+    netlink: Netlink,
+    uplinks: Uplinks,
+    wanted: watch::Receiver<WantedAddresses>,
+    status: watch::Sender<AddressStatus>,
+}
+
+/// An uplink with its sockets.
+struct Link {
+    index: u32,
+    arp: Option<ArpSocket>,
+    ndp: Option<NdpSocket>,
+}
+
+impl AddressAnnouncer {
+    /// Returns a sender for the wanted addresses and a receiver of the status, too.
+    pub(crate) fn new(
+        uplinks: &Uplinks,
+    ) -> Result<(Self, watch::Sender<WantedAddresses>, watch::Receiver<AddressStatus>), NetlinkError> {
+        let (wanted_sender, wanted) = watch::channel(None);
+        let (status, status_receiver) = watch::channel(AddressStatus::default());
+        let announcer = Self { netlink: Netlink::connect()?, uplinks: uplinks.clone(), wanted, status };
+        Ok((announcer, wanted_sender, status_receiver))
+    }
+
+    /// Announces addresses, and starts again after an error: pods do not need them.
+    pub(crate) async fn run(mut self) -> anyhow::Result<()> {
+        loop {
+            let Err(error) = self.announce().await;
+            let error = chain(&*error);
+            warn!(error, retry_in = ?RETRY_INTERVAL, "cannot announce load balancer addresses");
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// # Errors
+    /// If sockets or kernel parameters cannot be set up, or a socket fails.
+    async fn announce(&mut self) -> anyhow::Result<Infallible> {
+        // Most clusters have no such addresses.
+        let held = self.netlink.proxy_neighbours().await?;
+        let held: BTreeSet<IpAddr> = held.into_iter().map(|(_, address)| address).collect();
+        self.publish(AddressStatus { held: Some(held.clone()), ..AddressStatus::default() });
+        let is_needed = |wanted: &WantedAddresses| {
+            wanted.as_ref().is_some_and(|wanted| !(wanted.is_empty() && held.is_empty()))
+        };
+        if self.wanted.wait_for(is_needed).await.is_err() {
+            return std::future::pending().await;
+        }
+        let (links, own) = self.open_links().await?;
+        let mut claims = AddressClaims::new(Instant::now(), own, held);
+        self.set_wanted(&mut claims, &links).await;
+        loop {
+            let deadline = claims.next_deadline();
+            tokio::select! {
+                changed = self.wanted.changed() => {
+                    if changed.is_err() {
+                        // The reconciler has ended. Its error has to be the first that the agent sees.
+                        return std::future::pending().await;
+                    }
+                    self.set_wanted(&mut claims, &links).await;
+                }
+                readable = any_readable(&links) => {
+                    readable.context("cannot read ARP and NDP packets")?;
+                    for (address, owner) in links.iter().flat_map(Link::answers) {
+                        let action = claims.on_answer(Instant::now(), address, owner);
+                        self.execute(action, &links).await;
+                    }
+                }
+                () = sleep_until(deadline.unwrap_or_else(Instant::now).into()), if deadline.is_some() => {
+                    let due = claims.due(Instant::now());
+                    self.execute(due, &links).await;
+                }
+            }
+            let conflicts = claims.conflicts(Instant::now());
+            self.publish(AddressStatus { held: Some(claims.held()), conflicts });
+        }
+    }
+
+    fn publish(&self, status: AddressStatus) {
+        self.status.send_if_modified(|known| {
+            let is_new = *known != status;
+            *known = status;
+            is_new
+        });
+    }
+
+    async fn set_wanted(&mut self, claims: &mut AddressClaims, links: &[Link]) {
+        let wanted = self.wanted.borrow_and_update().clone().unwrap_or_default();
+        let released = claims.set_wanted(Instant::now(), &wanted);
+        self.execute(released, links).await;
+    }
+
+    /// Opens the sockets of all uplinks. Returns them, and the MAC addresses of the node.
+    async fn open_links(&self) -> anyhow::Result<(Vec<Link>, BTreeSet<MacAddress>)> {
+        let (mut links, mut own) = (Vec::new(), BTreeSet::new());
+        for uplink in self.uplinks.iter() {
+            let mac = self.netlink.existing(&uplink.name).await?.mac;
+            sysctl::answer_for_proxy_neighbours(&uplink.name)?;
+            let [ipv4, ipv6] = uplink.addresses;
+            let arp = match ipv4 {
+                Some(IpAddr::V4(address)) => Some(ArpSocket::open(uplink.index, mac, address)?),
+                _ => None,
+            };
+            let ndp = ipv6.map(|_| NdpSocket::open(&uplink.name, uplink.index, mac)).transpose()?;
+            links.push(Link { index: uplink.index, arp, ndp });
+            own.insert(mac);
+        }
+        Ok((links, own))
+    }
+
+    async fn execute(&self, actions: impl IntoIterator<Item = ClaimAction>, links: &[Link]) {
+        for action in actions {
+            for link in links {
+                if let Err(error) = self.execute_at(link, action).await {
+                    // The next check of the address repeats it.
+                    warn!(?action, error = chain(&*error), "load balancer address not announced, retrying");
+                }
+            }
+            match action {
+                ClaimAction::Take(address) => info!(%address, "load balancer address taken"),
+                ClaimAction::Release(address) => info!(%address, "load balancer address released"),
+                ClaimAction::Ask(_) | ClaimAction::Confirm(_) | ClaimAction::Announce(_) => {}
+            }
+        }
+    }
+
+    async fn execute_at(&self, link: &Link, action: ClaimAction) -> anyhow::Result<()> {
+        match action {
+            ClaimAction::Take(address) | ClaimAction::Confirm(address) => {
+                self.netlink.add_proxy_neighbour(link.index, address).await?;
+            }
+            ClaimAction::Release(address) => {
+                self.netlink.remove_proxy_neighbour(link.index, address).await?;
+            }
+            ClaimAction::Ask(address) => link.send(address, ArpSocket::ask, NdpSocket::ask)?,
+            ClaimAction::Announce(address) => link.send(address, ArpSocket::announce, NdpSocket::announce)?,
+        }
+        Ok(())
+    }
+}
+
+impl Link {
+    /// Sends a packet about an address, if the interface has its address family.
+    fn send(
+        &self,
+        address: IpAddr,
+        by_arp: impl Fn(&ArpSocket, Ipv4Addr) -> io::Result<()>,
+        by_ndp: impl Fn(&NdpSocket, Ipv6Addr) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let sent = match address {
+            IpAddr::V4(address) => self.arp.as_ref().map(|socket| by_arp(socket, address)),
+            IpAddr::V6(address) => self.ndp.as_ref().map(|socket| by_ndp(socket, address)),
+        };
+        sent.unwrap_or(Ok(()))
+    }
+
+    /// Reads who has which address.
+    fn answers(&self) -> Vec<(IpAddr, MacAddress)> {
+        let arp = self.arp.iter().flat_map(|socket| {
+            let packets = std::iter::repeat_with(|| socket.receive()).take(BATCH_LEN);
+            packets.map_while(Result::ok).flatten().map(|(address, mac)| (address.into(), mac))
+        });
+        let ndp = self.ndp.iter().flat_map(|socket| {
+            let packets = std::iter::repeat_with(|| socket.receive()).take(BATCH_LEN);
+            packets.map_while(Result::ok).flatten().map(|(address, mac)| (address.into(), mac))
+        });
+        arp.chain(ndp).collect()
+    }
+}
+
+/// Waits until one of the sockets has a packet.
+async fn any_readable(links: &[Link]) -> io::Result<()> {
+    poll_fn(|context| {
+        for link in links {
+            let arp = link.arp.as_ref().map(|socket| socket.poll_readable(context));
+            let ndp = link.ndp.as_ref().map(|socket| socket.poll_readable(context));
+            if let Some(ready) = arp.into_iter().chain(ndp).find(Poll::is_ready) {
+                return ready;
+            }
+        }
+        Poll::Pending
+    })
+    .await
+}
+
+/// Removes everything that the kernel answers for this agent.
+pub(crate) async fn clean_up(netlink: &Netlink) -> Result<(), NetlinkError> {
+    for (interface, address) in netlink.proxy_neighbours().await? {
+        netlink.remove_proxy_neighbour(interface, address).await?;
+    }
+    Ok(())
+}

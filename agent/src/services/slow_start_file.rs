@@ -1,0 +1,100 @@
+//! Saves which backends are in their slow start, so that a restart of the agent does not end it.
+//!
+//! The file `slow-start.json` in the state directory has the time when each backend became healthy, by service and address. A
+//! task of its own writes it, because a slow disk must not delay changes of the datapath.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use landbridge_agent_mesh::SlowStarts;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tracing::warn;
+
+use crate::host::files::replace;
+
+const NAME: &str = "slow-start.json";
+
+/// Milliseconds since 1970 by address, by service.
+type Content = BTreeMap<String, BTreeMap<IpAddr, i64>>;
+
+pub(crate) struct SlowStartFile {
+    path: PathBuf,
+    starts: watch::Receiver<SlowStarts>,
+}
+
+impl SlowStartFile {
+    /// Reads the file. The sender has its content, and takes what to save.
+    ///
+    /// Without a readable file, all backends have their whole share.
+    pub(crate) fn open(state_dir: &Path) -> (Self, watch::Sender<SlowStarts>) {
+        let path = state_dir.join(NAME);
+        let saved = read(&path).unwrap_or_else(|error| {
+            warn!(path = %path.display(), %error, "slow starts not read, healthy backends get their whole share");
+            SlowStarts::new()
+        });
+        let (sender, starts) = watch::channel(saved);
+        (Self { path, starts }, sender)
+    }
+
+    /// Saves each change.
+    pub(crate) async fn run(mut self) -> anyhow::Result<()> {
+        while self.starts.changed().await.is_ok() {
+            let starts = self.starts.borrow_and_update().clone();
+            let path = self.path.clone();
+            if let Err(error) = spawn_blocking(move || write(&path, starts)).await? {
+                warn!(path = %self.path.display(), %error, "slow starts not saved, a restart of the agent would end them");
+            }
+        }
+        Ok(())
+    }
+}
+
+fn read(path: &Path) -> io::Result<SlowStarts> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SlowStarts::new()),
+        found => found?,
+    };
+    let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+    let content: Content = serde_json::from_slice(&bytes)?;
+    content.into_iter().map(|(name, starts)| Ok((name.parse().map_err(invalid)?, starts))).collect()
+}
+
+fn write(path: &Path, starts: SlowStarts) -> io::Result<()> {
+    let content: Content = starts.into_iter().map(|(name, starts)| (name.to_string(), starts)).collect();
+    replace(path, &serde_json::to_vec_pretty(&content)?, 0o644)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn slow_starts_are_saved() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, sender) = SlowStartFile::open(folder.path());
+        assert_eq!(*sender.borrow(), SlowStarts::new());
+        let starts = |since| -> SlowStarts {
+            let service = "shop/cart".parse().unwrap();
+            [(service, [([10, 1, 1, 9].into(), since), ("fd10::9".parse().unwrap(), since)].into())].into()
+        };
+        let task = tokio::spawn(file.run());
+        sender.send_replace(starts(1000));
+        sender.send_replace(starts(2000));
+        drop(sender);
+        task.await.unwrap().unwrap();
+        assert_eq!(*SlowStartFile::open(folder.path()).1.borrow(), starts(2000));
+    }
+
+    #[test]
+    fn an_unreadable_file_is_ignored() {
+        let folder = tempfile::tempdir().unwrap();
+        for text in ["", "{", r#"{"cart": {}}"#, r#"{"shop/cart": {"10.1.1": 1}}"#] {
+            fs::write(folder.path().join(NAME), text).unwrap();
+            assert_eq!(*SlowStartFile::open(folder.path()).1.borrow(), SlowStarts::new(), "{text}");
+        }
+    }
+}

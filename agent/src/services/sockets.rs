@@ -1,0 +1,171 @@
+//! Closes sockets if their backend was removed or its node is lost. Then applications connect again.
+//!
+//! ```text
+//! maps changed ─► is any backend of a socket stale? ─► list the sockets of every pod ─► destroy the stale ones
+//! ```
+//!
+//! Each check looks at all sockets, not at what changed. So an agent that starts also finds what it missed.
+
+mod diagnosis;
+mod listening;
+mod message;
+
+use std::future::pending;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use landbridge_bpf_loader::ConnectedSockets;
+use landbridge_bpf_maps::SocketTranslation;
+use landbridge_daemon::chain;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+pub(crate) use self::listening::{Listening, listening};
+
+use self::diagnosis::Diagnosis;
+use self::message::{ConnectedSocket, SocketName, TCP, UDP};
+use crate::datapath::view::{NodeView, QueryError, ServiceConnection};
+use crate::host::network_namespace;
+
+/// Shortest pause between two checks.
+const PAUSE: Duration = Duration::from_millis(500);
+
+pub(crate) struct SocketTerminator {
+    connected: Arc<ConnectedSockets>,
+    view: NodeView,
+    /// Each new value starts a check.
+    checks: watch::Receiver<()>,
+}
+
+/// The translated sockets of one network namespace.
+struct Namespace {
+    diagnosis: Diagnosis,
+    sockets: Vec<TranslatedSocket>,
+}
+
+/// A socket that called a service and is connected to a backend.
+struct TranslatedSocket {
+    name: SocketName,
+    translation: SocketTranslation,
+}
+
+impl SocketTerminator {
+    pub(crate) fn new(connected: Arc<ConnectedSockets>, view: NodeView, checks: watch::Receiver<()>) -> Self {
+        Self { connected, view, checks }
+    }
+
+    /// Checks sockets whenever the reconciler asks for it. Never returns.
+    pub(crate) async fn run(mut self) -> ! {
+        while self.checks.changed().await.is_ok() {
+            if let Err(error) = self.check().await {
+                debug!(error = chain(&error), "sockets not checked");
+            }
+            sleep(PAUSE).await;
+        }
+        // The reconciler has ended. Its error has to be the first that the agent sees.
+        pending().await
+    }
+
+    /// Whether a socket may be stale, according to the BPF maps. Reading them is much cheaper than listing sockets, for
+    /// which the kernel walks through its table of connections once for each pod.
+    async fn may_have_stale_sockets(&self) -> Result<bool, QueryError> {
+        let connected = Arc::clone(&self.connected);
+        let Ok(Ok(translations)) = spawn_blocking(move || connected.translations()).await else {
+            return Ok(true);
+        };
+        // The maps do not have the protocol.
+        let with_protocols =
+            |translation| [TCP, UDP].map(|protocol| ServiceConnection { protocol, translation });
+        let connections = translations.into_iter().flat_map(with_protocols).collect();
+        Ok(self.view.stale_connections(connections).await?.contains(&true))
+    }
+
+    async fn check(&self) -> Result<(), QueryError> {
+        if !self.may_have_stale_sockets().await? {
+            return Ok(());
+        }
+        let endpoints = self.view.endpoints().await?.into_iter();
+        let activations = endpoints.filter_map(|endpoint| endpoint.record.activation);
+        let paths: Vec<PathBuf> = activations.map(|activation| activation.network_namespace.into()).collect();
+        let connected = Arc::clone(&self.connected);
+        let Ok(namespaces) = spawn_blocking(move || list(&paths, &connected)).await else { return Ok(()) };
+        let sockets = namespaces.iter().flat_map(|namespace| &namespace.sockets);
+        let connections: Vec<_> = sockets.map(TranslatedSocket::connection).collect();
+        if connections.is_empty() {
+            return Ok(());
+        }
+        let stale = self.view.stale_connections(connections).await?;
+        let terminated = spawn_blocking(move || terminate(&namespaces, &stale)).await.unwrap_or_default();
+        if terminated > 0 {
+            info!(sockets = terminated, "terminated sockets whose backend is gone");
+        }
+        Ok(())
+    }
+}
+
+impl TranslatedSocket {
+    /// Returns a socket that was translated and is still connected to the backend of that translation.
+    fn new(socket: ConnectedSocket, connected: &ConnectedSockets) -> Option<Self> {
+        let ConnectedSocket { name, peer, peer_port } = socket;
+        let translation = connected
+            .translation(name.cookie())
+            .inspect_err(|error| warn!(error = chain(error), "socket not checked"))
+            .ok()??;
+        let is_current = (peer, peer_port) == (translation.backend, translation.backend_port);
+        is_current.then_some(Self { name, translation })
+    }
+
+    const fn connection(&self) -> ServiceConnection {
+        ServiceConnection { protocol: self.name.protocol, translation: self.translation }
+    }
+}
+
+/// Lists the translated sockets of the node's own network namespace and of those at `paths`.
+fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
+    let open_all = || {
+        let own = Diagnosis::open().inspect_err(|error| {
+            warn!(error = chain(error), "cannot list sockets");
+        });
+        // A namespace that cannot be entered belongs to a pod that was just deleted.
+        let others = paths.iter().filter_map(|path| {
+            network_namespace::enter(path)
+                .and_then(|()| Diagnosis::open())
+                .inspect_err(|error| debug!(?path, error = chain(error), "network namespace not entered"))
+                .ok()
+        });
+        own.ok().into_iter().chain(others).collect::<Vec<_>>()
+    };
+    // A separate thread, because it cannot return to the node's namespace.
+    let diagnoses = thread::scope(|scope| scope.spawn(open_all).join().unwrap_or_default());
+    let namespaces = diagnoses.into_iter().filter_map(|diagnosis| match diagnosis.connected_sockets() {
+        Ok(sockets) => {
+            let translated = |socket| TranslatedSocket::new(socket, connected);
+            let sockets = sockets.into_iter().filter_map(translated).collect();
+            Some(Namespace { diagnosis, sockets })
+        }
+        Err(error) => {
+            warn!(error = chain(&error), "sockets not listed");
+            None
+        }
+    });
+    namespaces.collect()
+}
+
+/// Destroys the sockets that are `stale`, which has one value per socket. Returns how many still existed.
+fn terminate(namespaces: &[Namespace], stale: &[bool]) -> usize {
+    let sockets = namespaces
+        .iter()
+        .flat_map(|namespace| namespace.sockets.iter().map(move |socket| (&namespace.diagnosis, socket)));
+    let stale = sockets.zip(stale).filter(|(_, is_stale)| **is_stale).map(|(socket, _)| socket);
+    let terminated = stale.filter(|(diagnosis, socket)| {
+        diagnosis.destroy(&socket.name).unwrap_or_else(|error| {
+            warn!(backend = ?socket.translation.backend, error = chain(&error), "socket not terminated");
+            false
+        })
+    });
+    terminated.count()
+}

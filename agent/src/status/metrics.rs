@@ -1,0 +1,263 @@
+//! Metrics of the agent, read from the latest node report and sync status on each scrape.
+//!
+//! Drop counters keep Cilium's names, so that existing dashboards work. No label has the name `cluster`, `namespace` or
+//! `service`, because Prometheus adds these to say where the metric comes from.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use landbridge_daemon::metrics::collector::Collector;
+use landbridge_daemon::metrics::encoding::DescriptorEncoder;
+use landbridge_daemon::metrics::metrics::counter::ConstCounter;
+use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
+use landbridge_daemon::metrics::metrics::histogram::{Histogram, exponential_buckets};
+use landbridge_daemon::metrics::{Registry, Unit, encode_certificates, encode_samples};
+use landbridge_kvstore_schema::{ClusterName, NodeReport};
+use tokio::sync::watch;
+
+use crate::datapath::view::{NodeView, SyncStatus};
+use crate::store::feeds::PREFIXES;
+
+/// Registers the duration of the reconciler's passes.
+pub(crate) fn register_pass_duration(registry: &mut Registry) -> Histogram {
+    // 1 ms to 16 s.
+    let duration = Histogram::new(exponential_buckets(0.001, 4.0, 8));
+    registry.register_with_unit(
+        "landbridge_agent_reconciler_pass_duration",
+        "Duration of the passes that bring maps and routes up to date",
+        Unit::Seconds,
+        duration.clone(),
+    );
+    duration
+}
+
+/// Reads the metrics of the node on each scrape.
+#[derive(Debug)]
+pub(crate) struct NodeMetrics {
+    /// The node's own cluster.
+    pub(crate) cluster: ClusterName,
+    pub(crate) view: NodeView,
+    /// `None` while the node cannot be measured.
+    pub(crate) reports: watch::Receiver<Option<NodeReport>>,
+}
+
+impl Collector for NodeMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        encode_status(&mut encoder, &self.view.status())?;
+        let report = self.reports.borrow().clone();
+        report.map_or(Ok(()), |report| encode_report(&mut encoder, &report, &self.cluster))
+    }
+}
+
+fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fmt::Result {
+    let is_synced = i64::from(status.synced_feeds == PREFIXES.len());
+    let endpoints = i64::from(status.endpoints);
+    for (name, help, value) in [
+        ("landbridge_agent_store_synced", "Whether the store was read completely", is_synced),
+        (
+            "landbridge_agent_store_revision",
+            "Store revision that the BPF maps reflect",
+            status.applied_revision,
+        ),
+        ("landbridge_agent_endpoints", "Pods of this node in the BPF maps", endpoints),
+    ] {
+        encode_samples(encoder, name, help, None, [([], ConstGauge::new(value))])?;
+    }
+    let services = status.without_backends.iter();
+    let services =
+        services.map(|service| ([("global_service", service.to_string())], ConstGauge::new(1_i64)));
+    let help = "1 for each global service that refuses connections, because no cluster has a backend";
+    encode_samples(encoder, "landbridge_agent_service_without_backends", help, None, services)?;
+    let age = status.current_at.map(|at| ([], ConstGauge::new(at.elapsed().as_secs_f64())));
+    let help = "Time since the agent last had all changes of the store, normally below 15 s";
+    encode_samples(encoder, "landbridge_agent_store_age", help, Some(&Unit::Seconds), age)
+}
+
+fn encode_report(
+    encoder: &mut DescriptorEncoder<'_>,
+    report: &NodeReport,
+    own_cluster: &ClusterName,
+) -> fmt::Result {
+    encode_peers(encoder, report, own_cluster)?;
+    encode_failovers(encoder, report)?;
+
+    let certificate = report.certificate.map(|validity| ("agent".to_owned(), validity.from..=validity.until));
+    encode_certificates(encoder, certificate.as_slice())?;
+
+    let problems = i64::try_from(report.problems.len()).unwrap_or(i64::MAX);
+    let help = "Records and objects that the agent cannot use";
+    encode_samples(encoder, "landbridge_agent_problems", help, None, [([], ConstGauge::new(problems))])?;
+    encode_maps(encoder, report)?;
+
+    let drops = || {
+        report.drops.iter().map(|drop| {
+            let direction = drop.direction.to_uppercase();
+            ([("reason", drop.name.clone()), ("direction", direction)], drop)
+        })
+    };
+    let packets = drops().map(|(labels, drop)| (labels, ConstCounter::new(drop.packets)));
+    encode_samples(encoder, "cilium_drop_count", "Total dropped packets", None, packets)?;
+    let bytes = drops().map(|(labels, drop)| (labels, ConstCounter::new(drop.bytes)));
+    encode_samples(encoder, "cilium_drop_bytes", "Total dropped bytes", None, bytes)
+}
+
+/// Encodes the state of connected clusters, and which nodes this one cannot reach.
+fn encode_peers(
+    encoder: &mut DescriptorEncoder<'_>,
+    report: &NodeReport,
+    own_cluster: &ClusterName,
+) -> fmt::Result {
+    let label = |name, cluster: &ClusterName| [(name, cluster.to_string())];
+    let peers = || report.paths.iter().filter(|(cluster, _)| *cluster != own_cluster);
+    let known: BTreeSet<_> = peers().map(|(cluster, _)| cluster).chain(&report.synced).collect();
+    let synced = known
+        .into_iter()
+        .map(|cluster| (label("peer", cluster), ConstGauge::new(i64::from(report.synced.contains(cluster)))));
+    let help = "Whether all records of a connected cluster are in the BPF maps";
+    encode_samples(encoder, "landbridge_agent_peer_synced", help, None, synced)?;
+
+    let up = peers().map(|(cluster, nodes)| {
+        let is_up = nodes.values().any(|path| path.reachable);
+        (label("peer", cluster), ConstGauge::new(i64::from(is_up)))
+    });
+    let help = "Whether a node of a connected cluster responds to this one, on the path of pod traffic";
+    encode_samples(encoder, "landbridge_peer_up", help, None, up)?;
+
+    let round_trips = peers().filter_map(|(cluster, nodes)| {
+        let reachable = nodes.values().filter(|path| path.reachable && path.round_trip_micros > 0);
+        let longest = reachable.map(|path| path.round_trip_micros).max()?;
+        Some((label("peer", cluster), ConstGauge::new(f64::from(longest) / 1e6)))
+    });
+    let help = "Longest round trip to the reachable nodes of a connected cluster";
+    encode_samples(encoder, "landbridge_peer_rtt", help, Some(&Unit::Seconds), round_trips)?;
+
+    let unreachable = report.paths.iter().map(|(cluster, nodes)| {
+        let count = nodes.values().filter(|path| !path.reachable).count();
+        (label("to_cluster", cluster), ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)))
+    });
+    let help = "Nodes that do not respond to this one, by cluster";
+    encode_samples(encoder, "landbridge_agent_unreachable_nodes", help, None, unreachable)
+}
+
+/// Encodes where connections go instead of the preferred clusters of a service.
+fn encode_failovers(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {
+    let count = i64::try_from(report.failovers.len()).unwrap_or(i64::MAX);
+    let help = "Global services whose preferred clusters do not get all new connections";
+    encode_samples(encoder, "landbridge_agent_failovers", help, None, [([], ConstGauge::new(count))])?;
+    let shares = report.failovers.iter().flat_map(|(service, failover)| {
+        failover.shares.iter().map(move |(cluster, thousandths)| {
+            let labels = [("global_service", service.to_string()), ("to_cluster", cluster.to_string())];
+            (labels, ConstGauge::new(f64::from(*thousandths) / 1e3))
+        })
+    });
+    let help = "Share of a cluster in the new connections of such a service";
+    encode_samples(encoder, "landbridge_agent_failover_share_ratio", help, None, shares)
+}
+
+fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {
+    let maps = || report.maps.iter().map(|map| ([("map", map.name.clone())], map));
+    let entries = maps().map(|(labels, map)| (labels, ConstGauge::new(i64::from(map.entries))));
+    encode_samples(encoder, "landbridge_agent_map_entries", "Entries in a BPF map", None, entries)?;
+    let capacity = maps().map(|(labels, map)| (labels, ConstGauge::new(i64::from(map.size))));
+    encode_samples(encoder, "landbridge_agent_map_max_entries", "Capacity of a BPF map", None, capacity)?;
+    // Also those without any: a counter that appears with its first increase shows none to `rate()`.
+    let rejected = maps().map(|(labels, map)| {
+        (labels, ConstCounter::new(report.unwritten.get(&map.name).copied().unwrap_or_default()))
+    });
+    let help = "Entries that did not fit into a full BPF map";
+    encode_samples(encoder, "landbridge_agent_map_rejected_entries", help, None, rejected)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use landbridge_daemon::metrics::{encoding, registry};
+    use landbridge_kvstore_schema::{
+        DropCount, FailoverReport, MapUsage, NamespacedName, ObjectName, PathReport, Validity,
+    };
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn metrics_have_the_names_that_dashboards_use() {
+        let cluster = |name| ClusterName::new(name).unwrap();
+        let status = SyncStatus {
+            synced_feeds: PREFIXES.len(),
+            current_at: Some(Instant::now()),
+            applied_revision: 42,
+            without_backends: Arc::new([NamespacedName::new("shop", "db").unwrap()].into()),
+            endpoints: 3,
+            ..SyncStatus::default()
+        };
+        let drop = DropCount {
+            reason: 133,
+            name: "Policy denied".to_owned(),
+            direction: "ingress".to_owned(),
+            packets: 5,
+            bytes: 300,
+        };
+        let map = MapUsage { name: "policy".to_owned(), entries: 7, size: 100, evicts: false };
+        let node = |name, reachable, round_trip_micros| {
+            (ObjectName::new(name).unwrap(), PathReport { reachable, round_trip_micros, mtu: 0 })
+        };
+        let shares = [(cluster("a"), 250), (cluster("b"), 750)].into();
+        let failover = FailoverReport { shares, reason: "1 of 4 backends in a is healthy".to_owned() };
+        let report = NodeReport {
+            synced: vec![cluster("b")],
+            paths: [
+                (cluster("a"), [node("a2", false, 0)].into()),
+                (
+                    cluster("b"),
+                    [node("b1", true, 500), node("b2", true, 1500), node("b3", false, 9000)].into(),
+                ),
+                (cluster("c"), [node("c1", false, 700)].into()),
+            ]
+            .into(),
+            failovers: [(NamespacedName::new("shop", "cart").unwrap(), failover)].into(),
+            unwritten: [("policy".to_owned(), 3)].into(),
+            problems: vec!["a problem".to_owned()],
+            drops: vec![drop],
+            maps: vec![map],
+            certificate: Some(Validity { from: 0, until: 99 }),
+            ..NodeReport::default()
+        };
+        let (_status, status) = watch::channel(status);
+        let (_report, reports) = watch::channel(Some(report));
+        let mut registry = registry("agent", "1.0.0");
+        register_pass_duration(&mut registry).observe(0.002);
+        let view = NodeView::new(status).0;
+        registry.register_collector(Box::new(NodeMetrics { cluster: cluster("a"), view, reports }));
+        let mut text = String::new();
+        encoding::text::encode(&mut text, &registry).unwrap();
+        for line in [
+            "landbridge_agent_reconciler_pass_duration_seconds_count 1",
+            "landbridge_agent_store_synced 1",
+            "landbridge_agent_store_revision 42",
+            "landbridge_agent_endpoints 3",
+            "landbridge_agent_service_without_backends{global_service=\"shop/db\"} 1",
+            "landbridge_agent_store_age_seconds 0.",
+            "landbridge_agent_peer_synced{peer=\"b\"} 1",
+            "landbridge_agent_peer_synced{peer=\"c\"} 0",
+            "landbridge_peer_up{peer=\"b\"} 1",
+            "landbridge_peer_up{peer=\"c\"} 0",
+            "landbridge_peer_rtt_seconds{peer=\"b\"} 0.0015",
+            "landbridge_agent_unreachable_nodes{to_cluster=\"a\"} 1",
+            "landbridge_agent_unreachable_nodes{to_cluster=\"b\"} 1",
+            "landbridge_agent_failovers 1",
+            "landbridge_agent_failover_share_ratio{global_service=\"shop/cart\",to_cluster=\"b\"} 0.75",
+            "landbridge_agent_problems 1",
+            "landbridge_cert_expiry_timestamp_seconds{certificate=\"agent\"} 99",
+            "landbridge_agent_map_rejected_entries_total{map=\"policy\"} 3",
+            "landbridge_agent_map_entries{map=\"policy\"} 7",
+            "landbridge_agent_map_max_entries{map=\"policy\"} 100",
+            "cilium_drop_count_total{reason=\"Policy denied\",direction=\"INGRESS\"} 5",
+            "cilium_drop_bytes_total{reason=\"Policy denied\",direction=\"INGRESS\"} 300",
+        ] {
+            assert!(text.lines().any(|found| found.starts_with(line)), "{line} is missing in:\n{text}");
+        }
+        assert!(!text.contains("peer=\"a\""), "the own cluster is not connected to itself");
+        assert!(!text.contains("{cluster="), "Prometheus overwrites this label");
+    }
+}

@@ -1,0 +1,4 @@
+//! The connection to the store of the cluster: the records that the agent reads, and its certificate.
+
+pub(crate) mod certificate;
+pub(crate) mod feeds;

@@ -1,0 +1,171 @@
+//! The certificate with which an agent on Kubernetes reads the store. [`renewal`] is for other agents.
+//!
+//! ```text
+//! token of the pod, request for client.key ──► apiserver ──► client.crt, each day anew
+//! ```
+//!
+//! The key never leaves the node. It stays the same, so that the store's client always reads a matching pair.
+
+mod client_certificate;
+mod renewal;
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context, anyhow, bail};
+use landbridge_apiserver_api::certificates::v1::SignAgentCertificateRequest;
+use landbridge_apiserver_api::certificates::v1::certificates_client::CertificatesClient;
+use landbridge_kvstore_client::TlsFiles;
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use tokio::time::sleep;
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
+use tracing::{info, warn};
+
+pub(crate) use self::client_certificate::CertificateState;
+pub(crate) use self::renewal::CertificateRenewal;
+
+use self::client_certificate::ClientCertificate;
+use crate::host::files::replace;
+
+/// Certificates are valid for 30 days.
+const RENEWAL_INTERVAL: Duration = Duration::from_hours(24);
+/// How often the certificate is checked, and a failed renewal is repeated.
+const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+
+/// Longest wait of a new node for its first certificate.
+const FIRST_TIMEOUT: Duration = Duration::from_mins(2);
+const FIRST_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the wait is logged.
+const FIRST_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Gets certificates from the apiserver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CertificateSource {
+    /// URLs where apiservers issue certificates.
+    pub(crate) urls: Vec<String>,
+    /// Service account token of this pod. Kubernetes renews the file.
+    pub(crate) token: PathBuf,
+    /// The CA certificate to verify the apiserver with, and where key and certificate are written.
+    pub(crate) files: TlsFiles,
+}
+
+impl CertificateSource {
+    /// Gets a new certificate. Without an apiserver, an existing one is used further.
+    ///
+    /// # Errors
+    /// If the node has no certificate after two minutes.
+    pub(crate) async fn obtain(&self) -> anyhow::Result<()> {
+        let begin = Instant::now();
+        let mut next_log = begin;
+        while let Err(error) = self.renew().await {
+            if self.files.certificate.exists() {
+                warn!(error = format!("{error:#}"), "cannot renew the certificate, using the existing one");
+                return Ok(());
+            }
+            if begin.elapsed() >= FIRST_TIMEOUT {
+                return Err(error.context(format!("no certificate for the store after {FIRST_TIMEOUT:?}")));
+            }
+            if Instant::now() >= next_log {
+                warn!(reason = format!("{error:#}"), "waiting for a certificate for the store");
+                next_log = Instant::now() + FIRST_LOG_INTERVAL;
+            }
+            sleep(FIRST_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Renews the certificate every day, and if the cluster has a new CA. The first time is soon, because the one from
+    /// the start may be unusable.
+    pub(crate) async fn run(self) -> ! {
+        let mut renewed: Option<Instant> = None;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let is_recent = renewed.is_some_and(|renewed| renewed.elapsed() < RENEWAL_INTERVAL);
+            if is_recent
+                && ClientCertificate::read(&self.files)
+                    .is_ok_and(|current| !current.is_due(SystemTime::now()))
+            {
+                continue;
+            }
+            match self.renew().await {
+                Ok(()) => renewed = Some(Instant::now()),
+                Err(error) => warn!(error = format!("{error:#}"), "cannot renew the certificate, will retry"),
+            }
+        }
+    }
+
+    /// Asks one apiserver after the other.
+    async fn renew(&self) -> anyhow::Result<()> {
+        let certificate_request = request_for(&self.key()?)?;
+        let token = read(&self.token)?.trim().to_owned();
+        let request = SignAgentCertificateRequest { token, certificate_request };
+        let mut errors = Vec::new();
+        for url in &self.urls {
+            match self.request(url, request.clone()).await {
+                Ok(certificate) => {
+                    write_private(&self.files.certificate, &certificate)?;
+                    info!("renewed the certificate for the store");
+                    return Ok(());
+                }
+                Err(error) => errors.push(format!("{error:#}")),
+            }
+        }
+        bail!(errors.join("; "))
+    }
+
+    async fn request(&self, url: &str, request: SignAgentCertificateRequest) -> anyhow::Result<String> {
+        let endpoint = Endpoint::from_shared(url.to_owned())?;
+        // IPv6 addresses have brackets in a URL, but not in a certificate.
+        let host = endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let ca = Certificate::from_pem(read(&self.files.ca)?);
+        let tls = ClientTlsConfig::new().ca_certificate(ca).domain_name(host);
+        let endpoint = endpoint.tls_config(tls)?.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT);
+        let channel = endpoint.connect().await;
+        let channel = channel.with_context(|| format!("cannot connect to the apiserver at {url}"))?;
+        let signed = CertificatesClient::new(channel).sign_agent_certificate(request).await;
+        let signed = signed.map_err(|status| {
+            anyhow!("the apiserver at {url} does not sign the certificate: {}", status.message())
+        })?;
+        Ok(signed.into_inner().certificate)
+    }
+
+    /// Reads the private key of this node, or creates it.
+    fn key(&self) -> anyhow::Result<KeyPair> {
+        let path = &self.files.key;
+        match fs::read_to_string(path) {
+            Ok(pem) => KeyPair::from_pem(&pem).with_context(|| {
+                format!(
+                    "{} is not a valid private key: remove it, then the agent creates one",
+                    path.display()
+                )
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let key = KeyPair::generate()?;
+                write_private(path, &key.serialize_pem())?;
+                Ok(key)
+            }
+            Err(error) => bail!("cannot read {}: {error}", path.display()),
+        }
+    }
+}
+
+/// Returns a request for a certificate of `key`, in PEM format.
+fn request_for(key: &KeyPair) -> Result<String, rcgen::Error> {
+    let mut params = CertificateParams::default();
+    // The apiserver chooses the name.
+    params.distinguished_name = DistinguishedName::new();
+    params.serialize_request(key)?.pem()
+}
+
+fn read(path: &Path) -> anyhow::Result<String> {
+    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+fn write_private(path: &Path, content: &str) -> anyhow::Result<()> {
+    replace(path, content.as_bytes(), 0o600).with_context(|| format!("cannot write {}", path.display()))
+}
