@@ -27,6 +27,7 @@ mod load;
 mod manifests;
 mod maps;
 mod policies;
+pub mod policy_lint;
 mod port;
 mod replace_ca;
 mod service;
@@ -64,13 +65,13 @@ pub use self::join::serve_invited;
 pub use self::port::serve_port;
 
 use crate::agents::AgentConnections;
+use crate::agents::relay::Relay;
 use crate::backup::BackupState;
 use crate::config::Config;
 use crate::objects::LatestObjects;
 use crate::peers::PeerStates;
 use crate::peers::shared_keys::SharedKeys;
 use crate::pki::Pki;
-use crate::relay::Relay;
 use crate::store::{LocalRecords, StoreMembers, StoreSpace};
 
 /// Time for calls to end when the apiserver stops.

@@ -21,8 +21,8 @@ use landbridge_kvstore_schema::{AddressType, ClusterName, Node, NodeAddress, Obj
 use tonic::transport::Channel;
 
 use self::credentials::AgentCredentials;
-use crate::mutual_tls;
 use crate::pki::Pki;
+use crate::pki::mutual_tls;
 use crate::store::RecordView;
 
 /// Port of agents for Hubble Relay and apiservers.
@@ -127,5 +127,8 @@ pub enum AgentError {
     NoAddress { node: ObjectName },
 }
 
+pub(crate) mod certificates;
+pub mod relay;
 #[cfg(test)]
 mod tests;
+pub(crate) mod token_review;

@@ -41,7 +41,7 @@ pub use self::kubernetes::{
 };
 use self::rebuild::Gate;
 use crate::peers::PeerStates;
-use crate::users::Admission;
+use crate::store::users::Admission;
 
 /// Changes are collected for this time before they are copied.
 const DEBOUNCE: Duration = Duration::from_millis(200);

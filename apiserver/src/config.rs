@@ -11,10 +11,10 @@ use landbridge_kvstore_schema::{
     AddressRange, ClusterId, ClusterName, IpPrefix, Keyspace, MaxClusters, Origin,
 };
 
-use crate::addresses::{ClusterCidrs, is_host_address_range, is_host_range, overlap, url_host};
 use crate::identities::LabelFilter;
-use crate::load_balancer_pool::LoadBalancerPool;
-use crate::replicas::Replicas;
+use crate::objects::addresses::{ClusterCidrs, is_host_address_range, is_host_range, overlap, url_host};
+use crate::objects::load_balancer_pool::LoadBalancerPool;
+use crate::store::replicas::Replicas;
 
 /// Port for clusters that have an invite.
 const JOIN_PORT: u16 = 2391;

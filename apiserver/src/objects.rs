@@ -11,6 +11,7 @@
 //!   parsed.
 //! - Fields that no record depends on are dropped.
 
+pub mod addresses;
 mod cilium_policy;
 pub mod control_plane;
 mod failover;
@@ -18,6 +19,7 @@ mod kubernetes;
 pub(crate) mod label_keys;
 mod label_selector;
 mod load_balancer;
+pub mod load_balancer_pool;
 mod network_policy;
 mod node;
 mod pod;

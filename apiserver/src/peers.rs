@@ -60,8 +60,8 @@ use self::shared_view::SharedWatcher;
 use self::state::{PeerState, Phase};
 use self::watcher::PeerWatcher;
 pub(crate) use self::watcher::mirrored_config;
-use crate::addresses::{Addresses, AddressesByCluster, ClusterCidrs};
 use crate::objects::LatestObjects;
+use crate::objects::addresses::{Addresses, AddressesByCluster, ClusterCidrs};
 use crate::pki::store_name;
 use crate::store::{LocalRecords, Records, client_files, wait_for_records};
 

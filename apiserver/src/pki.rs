@@ -24,6 +24,7 @@ mod issue;
 mod manual;
 mod request;
 mod seal;
+pub mod user;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,8 +42,8 @@ pub(crate) use request::request_for;
 pub use request::{KeyRequest, RequestError};
 pub use seal::SealError;
 
-use crate::private_files::{FileError, create_private_dir, lock, read_text, remove_file, write_private};
-use crate::users::User;
+use crate::pki::private_files::{FileError, create_private_dir, lock, read_text, remove_file, write_private};
+use crate::pki::user::User;
 use authority::Signer;
 
 /// The CA of a cluster, with its private key.
@@ -429,5 +430,8 @@ pub enum PkiError {
     Issuing(#[from] rcgen::Error),
 }
 
+pub(crate) mod checksum;
+pub(crate) mod mutual_tls;
+pub(crate) mod private_files;
 #[cfg(test)]
 mod tests;

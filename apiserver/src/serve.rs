@@ -27,27 +27,25 @@ use tracing::{error, info};
 
 use crate::admin::socket::AdminSocket;
 use crate::admin::{self, AdminContext};
-use crate::agent_certificates::{AgentCertificates, renew_agent_certificates};
+use crate::agents::certificates::{AgentCertificates, renew_agent_certificates};
+use crate::agents::relay::{self, Relay};
 use crate::agents::{AGENT_PORT, AgentConnections};
 use crate::backup::{Backup, BackupState, Copies, Folder, KubernetesObjects, Writers};
-use crate::brake::follow_prune_requests;
-use crate::ca_replacement;
 use crate::config::{Config, ObjectSource};
-use crate::data_dir::DataDir;
+use crate::controllers::{LoadBalancerAssigner, assign_node_cidrs, report_service_policies};
 use crate::metrics::{ApiserverMetrics, MetricSources};
 use crate::peers::key_files::KeyFiles;
 use crate::peers::shared_keys::SharedKeys;
 use crate::peers::{self, PeerStates, PeersContext};
 use crate::pki::Pki;
 use crate::publish::{ClusterFacts, Publisher, PublisherState, Timing};
-use crate::relay::{self, Relay};
-use crate::replicas::Replicas;
-use crate::source::{
-    LoadBalancerAssigner, Problems, Source, assign_node_cidrs, check_availability, connect_kubernetes,
-    report_service_policies,
-};
+use crate::source::brake::follow_prune_requests;
+use crate::source::{Problems, Source, check_availability, connect_kubernetes};
+use crate::store::ca_replacement;
+use crate::store::data_dir::DataDir;
+use crate::store::replicas::Replicas;
+use crate::store::users::Admission;
 use crate::store::{LocalRecords, LocalStore, Removed, ReplicaOptions, StoreOptions};
-use crate::users::Admission;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// How often a replica on Kubernetes looks for the CA, and how often it says that it waits.

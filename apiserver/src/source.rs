@@ -20,6 +20,7 @@
 //! editors and mounted `ConfigMap`s create them.
 
 mod annotation;
+pub(crate) mod brake;
 mod directory;
 mod document;
 mod kubernetes;
@@ -41,15 +42,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::brake::PruneRequests;
 use crate::objects::{LatestObjects, Objects};
+use crate::source::brake::PruneRequests;
 pub use annotation::{AnnotatedFile, AnnotationError, annotate};
 use directory::ManifestDir;
 pub(crate) use kubernetes::event_note;
-pub use kubernetes::{
-    LoadBalancerAssigner, assign_node_cidrs, check_availability, connect as connect_kubernetes,
-    report_service_policies,
-};
+pub use kubernetes::{check_availability, connect as connect_kubernetes};
 use missing_objects::{DirectoryBrake, HELD};
 pub use policies::{PolicyManifest, PolicyManifests, UnreadableManifest};
 pub use problem::{Position, Problem};

@@ -10,11 +10,16 @@
 //! view of them and keeps no copy of its own.
 
 mod age;
+pub(crate) mod ca_replacement;
 mod cluster;
+pub mod data_dir;
 mod isolation;
 mod metrics;
 mod records;
+pub mod replicas;
+pub mod revocation;
 mod space;
+pub mod users;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -47,9 +52,9 @@ use self::cluster::{
 use self::isolation::follow_isolation;
 use self::records::spawn_view;
 use self::space::{HISTORY, keep_space};
+use crate::pki::private_files::read_text;
 use crate::pki::{Certificate, CertificateFiles};
-use crate::private_files::read_text;
-use crate::users::{Admission, access_rules, rules_at_start};
+use crate::store::users::{Admission, access_rules, rules_at_start};
 
 /// Timeout of one request to the local store.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

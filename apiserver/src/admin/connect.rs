@@ -26,13 +26,13 @@ use tracing::info;
 use super::AdminContext;
 use super::error::AdminError;
 use super::store_endpoints::{service_urls, url_of};
-use crate::addresses::{Addresses, url_host};
 use crate::config::ObjectSource;
+use crate::objects::addresses::{Addresses, url_host};
 use crate::peers::compatibility::{ClusterDescription, LocalCluster, conflicts};
 use crate::peers::{copied_nodes, mirrored_clusters};
 use crate::pki::Certificate;
-use crate::revocation;
-use crate::users::User;
+use crate::pki::user::User;
+use crate::store::revocation;
 
 /// Default time until an unconfirmed peer or reader is deleted.
 const CONFIRM_TIMEOUT_SECONDS: u32 = 120;

@@ -7,12 +7,12 @@ use landbridge_kvstore_client::ClientError;
 use landbridge_kvstore_schema::{ClusterName, InvalidClusterName, NamespacedName, RecordError};
 use tonic::{Code, Status};
 
-use crate::ca_replacement::CaError;
 use crate::peers::compatibility::{Conflict, InvalidDescription};
 use crate::peers::key_files::KeyFilesError;
 use crate::peers::shared_keys::SharedKeysError;
+use crate::pki::private_files::FileError;
 use crate::pki::{PkiError, RequestError};
-use crate::private_files::FileError;
+use crate::store::ca_replacement::CaError;
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]

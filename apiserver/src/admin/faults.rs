@@ -26,7 +26,7 @@ use tracing::debug;
 
 use super::AdminContext;
 use super::error::AdminError;
-use crate::addresses::comma_separated;
+use crate::objects::addresses::comma_separated;
 
 pub(super) struct FaultService(pub(super) Arc<AdminContext>);
 

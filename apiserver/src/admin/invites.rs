@@ -30,8 +30,8 @@ use super::AdminContext;
 use super::connect::deadline;
 use super::error::AdminError;
 use super::store_endpoints::url_of;
-use crate::addresses::url_host;
-use crate::checksum::sha256;
+use crate::objects::addresses::url_host;
+use crate::pki::checksum::sha256;
 use crate::store::has_record;
 
 /// Says what a token is, for people who find one.

@@ -16,8 +16,8 @@ use tonic::{Request, Response, Status};
 
 use super::AdminContext;
 use super::error::AdminError;
+use crate::admin::policy_lint::{self, Facts, Workload, Workloads, lint};
 use crate::config::ObjectSource;
-use crate::policy_lint::{self, Facts, Workload, Workloads, lint};
 use crate::source::{PolicyManifest, PolicyManifests, Position, UnreadableManifest, connect_kubernetes};
 
 /// Largest request. Larger sets of files can be checked in parts.

@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::AdminContext;
-use crate::token_review;
+use crate::agents::token_review;
 
 /// Connections at the same time. Each command needs one.
 const MAX_CONNECTIONS: usize = 256;

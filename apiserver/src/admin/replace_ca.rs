@@ -16,8 +16,8 @@ use tracing::info;
 use super::AdminContext;
 use super::error::AdminError;
 use super::status::collect::reports;
-use crate::ca_replacement::{receive, share};
 use crate::pki::{CertificateFiles, store_name};
+use crate::store::ca_replacement::{receive, share};
 use crate::store::client_files;
 
 /// A peer that takes longer does not respond.

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::AdminContext;
 use super::error::AdminError;
-use crate::brake::request_prune;
+use crate::source::brake::request_prune;
 
 pub(super) struct AdminService(pub(super) Arc<AdminContext>);
 

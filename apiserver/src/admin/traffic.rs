@@ -246,7 +246,7 @@ impl AdminContext {
             None => Err(AdminError::NoNode {
                 name: request.node.clone(),
                 cluster: self.config.cluster().clone(),
-                nodes: crate::addresses::comma_separated(nodes.records.keys()),
+                nodes: crate::objects::addresses::comma_separated(nodes.records.keys()),
             }),
         }
     }

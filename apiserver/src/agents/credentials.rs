@@ -6,9 +6,9 @@ use std::time::SystemTime;
 
 use rustls::ClientConfig;
 
-use crate::mutual_tls::client_config;
+use crate::pki::mutual_tls::client_config;
+use crate::pki::user::User;
 use crate::pki::{Certificate, Pki};
-use crate::users::User;
 
 #[derive(Debug)]
 pub(super) struct AgentCredentials {

@@ -14,8 +14,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::*;
+use crate::pki::user::User;
 use crate::store::Records;
-use crate::users::User;
 
 type Nodes = watch::Sender<Option<Arc<Records<ObjectName, Node>>>>;
 

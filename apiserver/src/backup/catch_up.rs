@@ -11,12 +11,12 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::addresses::comma_separated;
-use crate::brake::HOLD_TIME;
+use crate::objects::addresses::comma_separated;
 use crate::peers::PeerStates;
 use crate::publish::published_key;
+use crate::source::brake::HOLD_TIME;
+use crate::store::users::Admission;
 use crate::store::{RecordView, wait_for_records};
-use crate::users::Admission;
 
 /// After this time, records that may be old are better than none: an agent may have lost its own. The publisher itself
 /// waits if many objects are missing.

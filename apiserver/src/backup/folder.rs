@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::documents::Document;
-use crate::checksum::sha256;
-use crate::private_files::{FileError, create_private_dir, write_private};
+use crate::pki::checksum::sha256;
+use crate::pki::private_files::{FileError, create_private_dir, write_private};
 
 const EXTENSION: &str = "json";
 

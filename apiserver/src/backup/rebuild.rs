@@ -25,11 +25,11 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::documents::Document;
-use crate::addresses::comma_separated;
+use crate::objects::addresses::comma_separated;
 use crate::peers::admission::KINDS;
 use crate::peers::mirrored_config;
+use crate::store::users::Admission;
 use crate::store::{RecordView, wait_for_records};
-use crate::users::Admission;
 
 const RESTORING: &[u8] = b"restoring";
 const PUBLISHING: &[u8] = b"publishing";

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use landbridge_kvstore_schema::{IpPrefix, NamespacedName, ObjectName};
 
 use super::{Objects, update_all};
-use crate::addresses::ClusterCidrs;
+use crate::objects::addresses::ClusterCidrs;
 
 pub use load_balancer_ips::{AssignedIps, LoadBalancerIps, assign as assign_load_balancer_ips};
 

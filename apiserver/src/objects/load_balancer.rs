@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::addresses::comma_separated;
+use crate::objects::addresses::comma_separated;
 
 /// The load balancer of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -25,7 +25,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::node_owners::NodeOwners;
-use crate::addresses::{AddressesByCluster, comma_separated, contains, is_host_range};
+use crate::objects::addresses::{AddressesByCluster, comma_separated, contains, is_host_range};
 
 /// Kinds of records that are copied from peers.
 pub const KINDS: [Kind; 4] = [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services];

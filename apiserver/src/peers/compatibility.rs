@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use landbridge_kvstore_schema::{ClusterId, ClusterName, Family, IpPrefix, Peer};
 
 pub use self::description::{ClusterDescription, InvalidDescription};
-use crate::addresses::{Addresses, comma_separated, overlap, url_host};
+use crate::objects::addresses::{Addresses, comma_separated, overlap, url_host};
 use crate::pki::Certificate;
 
 /// This cluster, with everything that must not conflict with a peer.

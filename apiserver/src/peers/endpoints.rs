@@ -14,7 +14,7 @@ use super::REQUEST_TIMEOUT;
 use super::pace::Pace;
 use super::shared_keys::{SharedKeys, SharedKeysError};
 use super::shared_view::{self, SharedView};
-use crate::addresses::{comma_separated, url_host};
+use crate::objects::addresses::{comma_separated, url_host};
 use crate::store::RecordView;
 
 /// Known addresses stay in use while this number of them is valid.

@@ -18,8 +18,8 @@ use rcgen::KeyPair;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 
+use crate::pki::private_files::{FileError, create_private_dir, read_text, remove_dir, write_private};
 use crate::pki::{Certificate, CertificateError, CertificateFiles, KeyRequest, blocks, request_for};
-use crate::private_files::{FileError, create_private_dir, read_text, remove_dir, write_private};
 
 const KEY: &str = "key.pem";
 const NEW_KEY: &str = "key.pem.new";

@@ -26,10 +26,10 @@ use super::key_files::KeyFilesError;
 use super::pace::{CHECK_INTERVAL, Pace};
 use super::shared_keys::{SharedKeys, SharedKeysError};
 use super::shared_view::{self, SharedView};
+use crate::pki::user::User;
 use crate::pki::{Certificate, RequestError};
-use crate::revocation;
 use crate::store::RecordView;
-use crate::users::User;
+use crate::store::revocation;
 
 /// Renews the certificates between this cluster and one peer.
 pub(super) struct Renewal {

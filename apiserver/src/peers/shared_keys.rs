@@ -180,8 +180,8 @@ pub enum SharedKeysError {
     Sealed(#[from] SealError),
 }
 
-impl From<crate::private_files::FileError> for SharedKeysError {
-    fn from(error: crate::private_files::FileError) -> Self {
+impl From<crate::pki::private_files::FileError> for SharedKeysError {
+    fn from(error: crate::pki::private_files::FileError) -> Self {
         Self::Files(error.into())
     }
 }

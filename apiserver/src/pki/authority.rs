@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::seal::SealingKey;
 use super::{Certificate, CertificateError, PkiError, issue};
-use crate::private_files::{FileError, read_text, write_private};
+use crate::pki::private_files::{FileError, read_text, write_private};
 
 const CERTIFICATES: &str = "ca.crt";
 const KEYS: &str = "ca.key";

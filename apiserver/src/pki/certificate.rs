@@ -13,7 +13,7 @@ use x509_parser::prelude::FromDer;
 use x509_parser::x509::AttributeTypeAndValue;
 
 use super::request::{RequestError, public_key};
-use crate::checksum::sha256;
+use crate::pki::checksum::sha256;
 
 /// Maximum size of a certificate or a request, in bytes.
 pub(super) const MAX_PEM_BYTES: usize = 16 << 10;

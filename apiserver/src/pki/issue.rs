@@ -10,7 +10,7 @@ use rcgen::{
     KeyUsagePurpose, SerialNumber,
 };
 
-use crate::users::User;
+use crate::pki::user::User;
 
 const DAY: Duration = Duration::from_hours(24);
 

@@ -5,8 +5,8 @@
 use std::path::PathBuf;
 
 use super::{Certificate, Pki, PkiError};
-use crate::private_files::{create_private_dir, read_text, remove_file, write_private};
-use crate::users::User;
+use crate::pki::private_files::{create_private_dir, read_text, remove_file, write_private};
+use crate::pki::user::User;
 
 const FOLDER: &str = "manual";
 

@@ -8,8 +8,8 @@ use landbridge_kvstore_schema::{
 };
 
 use super::policies::policy_records;
-use crate::brake::Removal;
 use crate::objects::Objects;
+use crate::source::brake::Removal;
 
 /// Names of the objects of an earlier publisher.
 pub(super) struct PublishedNames {

@@ -11,8 +11,8 @@ use landbridge_kvstore_schema::{
     load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339, service_address_key,
 };
 
-use crate::addresses::{ClusterCidrs, comma_separated, service_cidrs};
 use crate::identities::LabelFilter;
+use crate::objects::addresses::{ClusterCidrs, comma_separated, service_cidrs};
 use crate::objects::control_plane::Allocations;
 use crate::objects::{Node, Objects, Pod};
 

@@ -25,9 +25,9 @@ use super::published_names::PublishedNames;
 use super::publisher::Timing;
 use super::records::ClusterFacts;
 use super::state::PublisherState;
-use crate::brake::{Brake, HOLD_TIME};
 use crate::objects::control_plane::{Allocations, complete};
 use crate::objects::{LatestObjects, Objects};
+use crate::source::brake::{Brake, HOLD_TIME};
 
 /// Key that each publisher writes when it has compared all records with the objects.
 pub(crate) fn published_key() -> String {

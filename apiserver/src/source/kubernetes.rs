@@ -3,10 +3,7 @@
 //! ```text
 //! API ─ kinds: one watch for each kind ─► events ─► ObservedObjects ─► watch: Arc<Objects>
 //!  ▲                                                     ├► watch: Problems
-//!  ├──── Events about unusable objects ◄─ event_reporter ┘
-//!  ├──── pod CIDRs of nodes that have none ◄─ node_cidrs ◄─ Objects
-//!  ├──── addresses of load balancers ◄─ load_balancer_ips ◄─ Objects
-//!  └──── conditions of GlobalServicePolicies ◄─ policy_status ◄─ Objects
+//!  └──── Events about unusable objects ◄─ event_reporter ┘
 //! ```
 //!
 //! - The objects are published when all kinds were listed once. From then on they stay, also while the API is
@@ -17,10 +14,7 @@ mod availability;
 mod connection;
 mod event_reporter;
 mod kinds;
-mod load_balancer_ips;
-mod node_cidrs;
 mod observed_objects;
-mod policy_status;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -36,16 +30,13 @@ use tracing::{info, warn};
 use self::event_reporter::EventReporter;
 use self::observed_objects::ObservedObjects;
 use super::{Problems, Source};
-use crate::brake::PruneRequests;
 use crate::objects::Objects;
+use crate::source::brake::PruneRequests;
 
 pub use availability::check_availability;
 pub use connection::connect;
 pub(crate) use event_reporter::event_note;
 pub(super) use kinds::list_policy_objects;
-pub use load_balancer_ips::LoadBalancerAssigner;
-pub use node_cidrs::assign_node_cidrs;
-pub use policy_status::report_service_policies;
 
 /// Shortest time between two versions of the objects. A single change does not wait, and those of a rollout are written together.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::brake::{Brake, Removal};
 use crate::objects::{ObjectMap, Objects, Pod};
+use crate::source::brake::{Brake, Removal};
 
 /// The hint of a problem about them.
 pub(super) const HELD: &str = "they stay in use for 30 seconds; run `clusterctl prune` to remove them now";
@@ -94,7 +94,7 @@ fn keep_missing(known: &Objects, next: &mut Objects) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brake::HOLD_TIME;
+    use crate::source::brake::HOLD_TIME;
 
     fn with_pods(count: usize) -> Objects {
         let pod = |number| {

@@ -26,7 +26,7 @@ use tracing::{info, warn};
 
 use super::isolation::{ISOLATION, Isolation};
 use crate::pki::{CertificateFiles, replica_user};
-use crate::replicas::Replicas;
+use crate::store::replicas::Replicas;
 
 /// How often a replica that is alone looks for other clusters.
 const OTHERS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -91,7 +91,7 @@ impl ReplicaOptions {
         };
         engine.cluster.force_new = force_new;
         if !creates_cluster {
-            let member = |replica: &crate::replicas::Replica| InitialMember {
+            let member = |replica: &crate::store::replicas::Replica| InitialMember {
                 name: replica.name.clone(),
                 peer_urls: vec![replica.url.clone()],
             };

@@ -6,8 +6,8 @@ use std::time::SystemTime;
 
 use kube::CustomResourceExt;
 use landbridge_apiserver::backup::{Backup, BackupState, Copies, KubernetesObjects, MeshPeer, Writers};
-use landbridge_apiserver::data_dir::DataDir;
 use landbridge_apiserver::pki::Pki;
+use landbridge_apiserver::store::data_dir::DataDir;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
 use landbridge_daemon::Tasks;
 use landbridge_kvstore_schema::{

@@ -15,9 +15,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::{TOKEN, header};
-use crate::addresses::{url_host, url_port};
 use crate::admin::invites::Token;
-use crate::mutual_tls;
+use crate::objects::addresses::{url_host, url_port};
+use crate::pki::mutual_tls;
 use crate::pki::store_name;
 
 /// The last connection, which the calls of one `clusterctl join` share.

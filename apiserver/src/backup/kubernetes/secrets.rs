@@ -24,9 +24,9 @@ use landbridge_kvstore_schema::{ClusterName, Origin};
 use tracing::{info, warn};
 
 use super::{KubernetesObjects, apply};
-use crate::data_dir::{ID, check_copy, put_aside, renew_id};
 use crate::pki::AuthorityFiles;
-use crate::private_files::{create_private_dir, write_private};
+use crate::pki::private_files::{create_private_dir, write_private};
+use crate::store::data_dir::{ID, check_copy, put_aside, renew_id};
 
 const CA_SECRET: &str = "landbridge-ca";
 const KEYS_SECRET: &str = "landbridge-peer-keys";

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use landbridge_kvstore_schema::NamespacedName;
 
 use super::allocator::Allocator;
-use crate::load_balancer_pool::LoadBalancerPool;
+use crate::objects::load_balancer_pool::LoadBalancerPool;
 use crate::objects::{LoadBalancer, Objects, Service};
 
 /// Addresses by service.

@@ -10,7 +10,7 @@ use landbridge_kvstore_schema::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::addresses::Addresses;
+use crate::objects::addresses::Addresses;
 
 fn cluster(name: &str) -> ClusterName {
     ClusterName::new(name).unwrap()

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use landbridge_apiserver_api::v1::DescribeClusterResponse;
 use landbridge_kvstore_schema::{ClusterName, IpPrefix};
 
-use crate::addresses::{Addresses, is_host_range, url_host};
+use crate::objects::addresses::{Addresses, is_host_range, url_host};
 use crate::pki::{Certificate, CertificateError};
 
 /// Maximum number of pod CIDRs, node addresses and endpoints of a cluster.

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::description::MAX_ITEMS;
 use super::*;
-use crate::addresses::contains;
+use crate::objects::addresses::contains;
 use crate::pki::Pki;
 
 fn now() -> SystemTime {

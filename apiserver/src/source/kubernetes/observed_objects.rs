@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::kinds::{Applied, Change, Kind, KindEvent};
-use crate::brake::{Brake, Removal};
 use crate::objects::{Object, ObjectId, Objects};
 use crate::source::Problem;
+use crate::source::brake::{Brake, Removal};
 use crate::source::missing_objects::{HELD, addresses};
 use crate::source::problem::UNREADABLE_POLICY;
 

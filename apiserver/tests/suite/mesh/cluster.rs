@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_apiserver::config::{Config, ServeArgs};
 use landbridge_apiserver::pki::Pki;
+use landbridge_apiserver::pki::user::User;
 use landbridge_apiserver::serve::Apiserver;
-use landbridge_apiserver::users::User;
 use landbridge_apiserver_api::v1::admin_client::AdminClient;
 use landbridge_apiserver_api::v1::{
     AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest,

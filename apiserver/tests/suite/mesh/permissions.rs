@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use landbridge_apiserver::pki::Pki;
-use landbridge_apiserver::users::User;
+use landbridge_apiserver::pki::user::User;
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::ClusterName;
 

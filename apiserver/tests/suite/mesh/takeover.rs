@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use landbridge_apiserver::addresses::ClusterCidrs;
+use landbridge_apiserver::objects::addresses::ClusterCidrs;
 use landbridge_apiserver::peers::key_files::KeyFiles;
 use landbridge_apiserver::peers::shared_keys::SharedKeys;
 use landbridge_apiserver::peers::{PeersContext, run};
 use landbridge_apiserver::pki::{Certificate, Pki};
+use landbridge_apiserver::store::users::Admission;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
-use landbridge_apiserver::users::Admission;
 use landbridge_apiserver_api::v1::SignCertificateRequest;
 use landbridge_daemon::Tasks;
 use landbridge_kvstore_schema::{

@@ -6,9 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
-use landbridge_apiserver::addresses::ClusterCidrs;
-use landbridge_apiserver::load_balancer_pool::LoadBalancerPool;
+use landbridge_apiserver::objects::addresses::ClusterCidrs;
 use landbridge_apiserver::objects::control_plane::{Allocations, Completed, complete};
+use landbridge_apiserver::objects::load_balancer_pool::LoadBalancerPool;
 use landbridge_apiserver::objects::{
     ClusterIps, FailoverSettings, Node, Object, Objects, RequestedAddress, RequestedNodePort, Service,
     ServicePort, TargetPort, TrafficDistribution,

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use landbridge_apiserver::load_balancer_pool::LoadBalancerPool;
 use landbridge_apiserver::objects::control_plane::{AssignedIps, LoadBalancerIps, assign_load_balancer_ips};
+use landbridge_apiserver::objects::load_balancer_pool::LoadBalancerPool;
 use landbridge_apiserver::objects::{ClusterIps, LoadBalancer, Objects, RequestedAddress, Service};
 use proptest::prelude::*;
 

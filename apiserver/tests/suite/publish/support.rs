@@ -6,9 +6,9 @@ use std::hash::RandomState;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use landbridge_apiserver::addresses::ClusterCidrs;
 use landbridge_apiserver::identities::LabelFilter;
 use landbridge_apiserver::objects::Objects;
+use landbridge_apiserver::objects::addresses::ClusterCidrs;
 use landbridge_apiserver::objects::control_plane::{Allocations, complete};
 use landbridge_apiserver::publish::{ClusterFacts, Publication};
 use landbridge_apiserver::source::validate;

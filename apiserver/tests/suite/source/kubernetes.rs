@@ -4,10 +4,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kube::CustomResourceExt;
+use landbridge_apiserver::controllers::report_service_policies;
 use landbridge_apiserver::objects::{GlobalServicePolicy, LatestObjects, Objects};
-use landbridge_apiserver::source::{
-    PolicyManifests, Problems, Source, connect_kubernetes, report_service_policies,
-};
+use landbridge_apiserver::source::{PolicyManifests, Problems, Source, connect_kubernetes};
 use landbridge_lab::{ApiFault, SimulatedKubernetesApi, WAIT_TIMEOUT, wait_until_async};
 use serde_json::{Value, json};
 use tokio::sync::watch;

@@ -1,7 +1,8 @@
 //! Addresses of load balancers in the status of services of a Kubernetes API.
 
-use landbridge_apiserver::load_balancer_pool::LoadBalancerPool;
-use landbridge_apiserver::source::{LoadBalancerAssigner, Source, connect_kubernetes};
+use landbridge_apiserver::controllers::LoadBalancerAssigner;
+use landbridge_apiserver::objects::load_balancer_pool::LoadBalancerPool;
+use landbridge_apiserver::source::{Source, connect_kubernetes};
 use landbridge_lab::{SimulatedKubernetesApi, wait_until_async};
 use serde_json::{Value, json};
 use tokio::sync::watch;

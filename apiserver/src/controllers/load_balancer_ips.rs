@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::load_balancer_pool::LoadBalancerPool;
 use crate::objects::control_plane::{AssignedIps, LoadBalancerIps, assign_load_balancer_ips};
+use crate::objects::load_balancer_pool::LoadBalancerPool;
 use crate::objects::{AddressCondition, LatestObjects, LoadBalancer, Objects, Service};
 
 /// Wait for more changes of objects, because a rollout changes many at once.

@@ -46,8 +46,8 @@ use self::servers::Servers;
 use crate::agents::AgentConnections;
 use crate::peers::key_files::KeyFiles;
 use crate::pki::Pki;
+use crate::pki::user::User;
 use crate::store::LocalRecords;
-use crate::users::User;
 
 /// The name by which Hubble's clients ask for the health of the observer.
 const HEALTH_SERVICE: &str = "hubble.server.Observer";

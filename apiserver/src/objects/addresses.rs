@@ -11,8 +11,8 @@ use landbridge_kvstore_schema::{
 };
 
 pub use self::by_cluster::AddressesByCluster;
-use crate::load_balancer_pool::LoadBalancerPool;
 use crate::objects::Objects;
+use crate::objects::load_balancer_pool::LoadBalancerPool;
 
 /// CIDRs from which this cluster assigns addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

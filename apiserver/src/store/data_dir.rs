@@ -17,7 +17,7 @@ use anyhow::{Context, bail, ensure};
 use landbridge_kvstore_schema::{ClusterId, ClusterName, MaxClusters, Origin};
 use serde::{Deserialize, Serialize};
 
-use crate::private_files::{create_private_dir, read_text, remove_dir, remove_file, write_private};
+use crate::pki::private_files::{create_private_dir, read_text, remove_dir, remove_file, write_private};
 
 /// File with the ID of the store's data, see `backup/kubernetes/secrets.rs`.
 pub(crate) const ID: &str = "id";

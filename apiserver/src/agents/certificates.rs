@@ -37,8 +37,8 @@ use tracing::{info, warn};
 
 pub(crate) use self::renewal::renew_agent_certificates;
 
+use crate::agents::token_review;
 use crate::pki::{AGENT_VALIDITY, Pki};
-use crate::token_review;
 
 /// The service account of the agents.
 const SERVICE_ACCOUNT: &str = "landbridge-agent";

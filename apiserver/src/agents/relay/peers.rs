@@ -9,11 +9,11 @@ use landbridge_kvstore_schema::{ClusterName, Peer};
 use tonic::transport::Channel;
 
 use super::peer_response;
-use crate::addresses::{url_host, url_port};
-use crate::mutual_tls;
+use crate::objects::addresses::{url_host, url_port};
 use crate::peers::key_files::KeyFiles;
+use crate::pki::mutual_tls;
+use crate::pki::private_files::read_text;
 use crate::pki::{Credentials, store_name};
-use crate::private_files::read_text;
 use crate::store::RecordView;
 
 pub(super) struct PeerRelays {

@@ -42,7 +42,7 @@ impl LoadBalancerPool {
 
 impl fmt::Display for LoadBalancerPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&crate::addresses::comma_separated(&self.ranges))
+        f.write_str(&crate::objects::addresses::comma_separated(&self.ranges))
     }
 }
 

@@ -12,8 +12,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 use crate::pki::{ADMIN_VALIDITY, Certificate, Pki};
-use crate::revocation;
 use crate::store::LocalRecords;
+use crate::store::revocation;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long an agent can read its new certificate.

@@ -7,7 +7,7 @@ use anyhow::{Context, bail, ensure};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::addresses::{comma_separated, url_host, url_port};
+use crate::objects::addresses::{comma_separated, url_host, url_port};
 
 /// A replica on the same network accepts a connection within this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -25,56 +25,7 @@ use landbridge_kvstore_schema::{
 use landbridge_kvstore_server::{AccessRules, Grant};
 use landbridge_kvstore_store::KeyRange;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum User {
-    /// The apiserver, and administrators of the cluster.
-    Admin,
-    /// Cilium agents of this cluster.
-    Local,
-    Agent(ObjectName),
-    Remote(ClusterName),
-    /// Hubble Relay and other clients that read the flows of agents. It has no access to the store.
-    Hubble,
-}
-
-impl User {
-    /// Returns the common name of the user's certificate. `cluster` is the cluster of the store.
-    pub fn common_name(&self, cluster: &ClusterName) -> String {
-        match self {
-            Self::Admin => format!("admin-{cluster}"),
-            Self::Local => format!("local-{cluster}"),
-            Self::Agent(node) => format!("agent-{node}"),
-            Self::Remote(peer) => format!("remote-{peer}"),
-            Self::Hubble => format!("hubble-{cluster}"),
-        }
-    }
-
-    /// Parses the common name of a certificate. `cluster` is the cluster of the store.
-    ///
-    /// # Errors
-    /// [`UnknownUser`].
-    pub fn parse(cluster: &ClusterName, name: &str) -> Result<Self, UnknownUser> {
-        let unknown = || UnknownUser { name: name.to_owned(), cluster: cluster.clone() };
-        let (role, of) = name.split_once('-').ok_or_else(unknown)?;
-        match role {
-            "admin" if of == cluster.as_str() => Ok(Self::Admin),
-            "local" if of == cluster.as_str() => Ok(Self::Local),
-            "hubble" if of == cluster.as_str() => Ok(Self::Hubble),
-            "agent" => ObjectName::new(of).map(Self::Agent).map_err(|_| unknown()),
-            "remote" => ClusterName::new(of).map(Self::Remote).map_err(|_| unknown()),
-            _ => Err(unknown()),
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{name:?} is not a user of cluster {cluster}: use agent-<node>, hubble-{cluster}, local-{cluster} or admin-{cluster}"
-)]
-pub struct UnknownUser {
-    pub name: String,
-    pub cluster: ClusterName,
-}
+use crate::pki::user::User;
 
 /// Which users the store admits. A reader that lists an incomplete store would delete what is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

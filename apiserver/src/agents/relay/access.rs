@@ -4,8 +4,8 @@ use landbridge_daemon::mutual_tls;
 use landbridge_kvstore_schema::{ClusterName, Grantee};
 use tonic::{Extensions, Status};
 
+use crate::pki::user::User;
 use crate::store::RecordView;
-use crate::users::User;
 
 /// How a server decides about its clients.
 #[derive(Clone)]

@@ -1,0 +1,11 @@
+//! Controllers: they watch the cluster's objects, and write results to the Kubernetes API.
+//!
+//! Only the replica that publishes runs them.
+
+mod load_balancer_ips;
+mod node_cidrs;
+mod policy_status;
+
+pub use load_balancer_ips::LoadBalancerAssigner;
+pub use node_cidrs::assign_node_cidrs;
+pub use policy_status::report_service_policies;
