@@ -1,15 +1,5 @@
 //! The kernel side of the datapath: eBPF programs. `bpf/README.md` explains hooks, steps and maps.
 //!
-//! ```text
-//!  hooks       sockets, binds (cgroup)  ·  pod  ·  overlay  ·  uplink
-//!  fast path   flow_cache
-//!  services    services (backends)  ·  service_nat  ·  pod_services  ·  external_services
-//!  the rest    tables (addresses, policy)  ·  connections  ·  masquerade  ·  routing  ·  icmp_error  ·  ndp
-//!  packets     frame (parse, deliver)  ·  rewrite (addresses, checksums)  ·  tunnel  ·  tail_calls
-//!  reports     metrics  ·  events
-//!  drills      faults
-//! ```
-//!
 //! Decisions are in `landbridge-bpf-verdict`, which also runs in tests on the host. This crate has the maps
 //! and changes packets. A program is a function that returns an action or a drop reason; its entry point
 //! counts the drop.
@@ -21,38 +11,25 @@
 //! - The frames of a call chain share 512 bytes of stack. Call functions one after the other instead of one
 //!   inside the other, and let them write large results to a reference. The test in `loader/src/stack.rs` names
 //!   the chain that is too large.
-//! - Older kernels have more rules, see `tables`. `cargo xtask test programs_load` asks their verifiers.
+//! - Older kernels have more rules, see `state::tables`. `cargo xtask test programs_load` asks their verifiers.
 #![no_std]
 #![no_main]
 // The compiler has no function for compare-and-swap on this target.
 #![feature(asm_experimental_arch)]
 
-mod binds;
-mod config;
-mod connections;
-mod events;
-mod external_services;
-mod faults;
-mod flow_cache;
-mod frame;
-mod icmp_error;
-mod masquerade;
-mod metrics;
-mod ndp;
-mod overlay;
-mod pod;
-mod pod_services;
-mod rewrite;
-mod routing;
-mod service_nat;
+// Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
+
+mod hooks;
+
 mod services;
-mod sockets;
-mod tables;
-mod tail_calls;
+
+mod packet;
+
+mod state;
+
+mod config;
 #[cfg(feature = "trial")]
 mod trial;
-mod tunnel;
-mod uplink;
 
 #[panic_handler]
 fn panic(_: &core::panic::PanicInfo) -> ! {

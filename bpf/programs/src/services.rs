@@ -1,5 +1,7 @@
 //! The maps of services, and the selection of a backend for a connection.
 
+pub mod nat;
+
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
     btf_maps::{Array, HashMap, LpmTrie, LruHashMap, lpm_trie::Key},
@@ -15,8 +17,8 @@ use landbridge_bpf_verdict::{
     service_nat::search_step,
 };
 
-use crate::metrics::is_written;
-use crate::tables::ipcache_entry;
+use crate::state::metrics::is_written;
+use crate::state::tables::ipcache_entry;
 
 // The loader sets the sizes. It writes the arrays through shared memory.
 #[btf_map]

@@ -5,9 +5,9 @@ use landbridge_bpf_maps::{Address, Direction, Reason};
 use landbridge_bpf_verdict::ndp::{self, ADVERTISEMENT_WORDS, NdpAction, advertisement};
 
 use crate::config::router6;
-use crate::frame::{DROP, Frame, OrDrop, Outcome, PASS, interface, redirect_to_pod, set_host_packet};
-use crate::icmp_error::{BPF_F_RECOMPUTE_CSUM, replace_packet};
-use crate::tables::endpoint;
+use crate::packet::frame::{DROP, Frame, OrDrop, Outcome, PASS, interface, redirect_to_pod, set_host_packet};
+use crate::packet::icmp_error::{BPF_F_RECOMPUTE_CSUM, replace_packet};
+use crate::state::tables::endpoint;
 
 /// Checks a neighbour discovery or ARP packet of a pod, and answers solicitations for the gateway.
 #[inline(always)]

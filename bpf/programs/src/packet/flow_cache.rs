@@ -26,14 +26,14 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{is_direct, overlay_interface, overlay_mtu, overlay_port, to_underlay};
-use crate::frame::{
+use crate::packet::frame::{
     Linear, OrDrop, Outcome, PASS, arrival_interface, finish, interface, mac_addresses_of, redirect_to_pod,
     write_hop_direct,
 };
-use crate::metrics::count;
-use crate::overlay::TUNNEL_KEY_SET;
-use crate::tail_calls::tail_call;
-use crate::tunnel::{TunnelKey, read_key, tunnel_mtu, write_key};
+use crate::packet::tail_calls::tail_call;
+use crate::packet::tunnel::TUNNEL_KEY_SET;
+use crate::packet::tunnel::{TunnelKey, read_key, tunnel_mtu, write_key};
+use crate::state::metrics::count;
 
 #[btf_map]
 static KNOWN_FLOWS: Array<CachedFlow, { KNOWN_FLOWS_LEN as usize }> = Array::new();

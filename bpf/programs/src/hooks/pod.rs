@@ -11,24 +11,23 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{is_direct, overlay_interface, overlay_mtu, overlay_port, to_underlay};
-use crate::events::{trace, trace_arrival};
-use crate::external_services::decrement_ttl;
-use crate::flow_cache::{cache_flow, fast_path, generation};
-use crate::frame::{
+use crate::hooks::external_services::decrement_ttl;
+use crate::packet::events::{trace, trace_arrival};
+use crate::packet::flow_cache::{cache_flow, fast_path, generation};
+use crate::packet::frame::{
     DELIVERED, DROP, Dropped, OrDrop, Outcome, PASS, arrival_interface, deliver, finish, interface,
     is_ttl_expired, mark, read_packet, redirect_to_pod,
 };
-use crate::icmp_error::{is_too_big, reply_with_error};
-use crate::metrics::count;
-use crate::ndp::handle_ndp;
-use crate::overlay::TUNNEL_KEY_SET;
-use crate::routing::{uplink_to_outside, uplink_towards};
-use crate::service_nat::{Client, is_for_service, reverse_dnat};
-use crate::tables::{
-    check_endpoint, endpoint, ipcache_entry, is_error_of_tunnelled, opaque_zero, sender_entry,
-};
-use crate::tail_calls::{TailCallArgs, tail_call};
-use crate::tunnel::{node_underlay, set_tunnel_key, tunnel_mtu};
+use crate::packet::icmp_error::{is_too_big, reply_with_error};
+use crate::packet::ndp::handle_ndp;
+use crate::packet::policy::check_endpoint;
+use crate::packet::routing::{uplink_to_outside, uplink_towards};
+use crate::packet::tail_calls::{TailCallArgs, tail_call};
+use crate::packet::tunnel::TUNNEL_KEY_SET;
+use crate::packet::tunnel::{node_underlay, set_tunnel_key, tunnel_mtu};
+use crate::services::nat::{Client, is_for_service, reverse_dnat};
+use crate::state::metrics::count;
+use crate::state::tables::{endpoint, ipcache_entry, is_error_of_tunnelled, opaque_zero, sender_entry};
 
 /// Hook: packets from a pod. Known flows take the fast path.
 #[classifier]
@@ -43,7 +42,7 @@ pub fn pod_slow(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Packets from a pod to a service, after [`pod_dnat`](crate::pod_services::pod_dnat) has chosen the backend.
+/// Packets from a pod to a service, after [`pod_dnat`](crate::hooks::pod_services::pod_dnat) has chosen the backend.
 #[classifier]
 pub fn pod_to_backend(ctx: TcContext) -> i32 {
     let outcome = egress(&ctx, true);

@@ -14,8 +14,8 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{self, masquerade_address, masquerade_ports, router_of, uplink_number};
-use crate::metrics::is_written;
-use crate::tables::Maps;
+use crate::state::metrics::is_written;
+use crate::state::tables::Maps;
 
 const BPF_ANY: u64 = 0;
 const BPF_NOEXIST: u64 = 1;

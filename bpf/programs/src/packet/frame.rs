@@ -17,9 +17,9 @@ use landbridge_bpf_verdict::{
     parse,
 };
 
-use crate::events;
-use crate::metrics::count;
-use crate::tables::opaque_zero;
+use crate::packet::events;
+use crate::state::metrics::count;
+use crate::state::tables::opaque_zero;
 
 /// Packet type "for this host" (`linux/if_packet.h`).
 const PACKET_HOST: u32 = 0;

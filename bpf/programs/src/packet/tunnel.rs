@@ -10,7 +10,11 @@ use aya_ebpf::{
 use landbridge_bpf_maps::{Address, NodeNumber, Reason};
 use landbridge_bpf_verdict::Ipcache;
 
-use crate::tables::Maps;
+use crate::state::tables::Maps;
+
+/// Mark of packets that [`from_pod`](crate::hooks::pod::from_pod) has already given a tunnel key. Other processes of
+/// the node may set it as well; their packets have no tunnel key, and the interface drops them.
+pub const TUNNEL_KEY_SET: u32 = 0x4c42_0001;
 
 /// The key has IPv6 addresses.
 const BPF_F_TUNINFO_IPV6: u64 = 1;
@@ -88,7 +92,7 @@ pub struct TunnelKey {
     /// The remote node's underlay address.
     pub source: Address,
     /// The sender's identity, from the VNI. Not authenticated, see
-    /// [`check_sender`](crate::tables::check_sender).
+    /// [`check_sender`](crate::state::tables::check_sender).
     pub identity: u32,
 }
 

@@ -4,7 +4,7 @@ use aya_ebpf::{macros::map, maps::ProgramArray, programs::TcContext};
 use landbridge_bpf_maps::{Direction, Reason, Step};
 use landbridge_bpf_verdict::ConntrackStatus;
 
-use crate::frame::{Dropped, Outcome};
+use crate::packet::frame::{Dropped, Outcome};
 
 // The loader fills it before it attaches any program.
 #[map]

@@ -20,11 +20,11 @@ use landbridge_bpf_verdict::{
     stack::reloaded,
 };
 
-use crate::connections::track_reply;
-use crate::metrics::is_written;
-use crate::rewrite::{End, rewrite, rewrite_sender};
+use crate::packet::rewrite::{End, rewrite, rewrite_sender};
 use crate::services::{Maps as ServiceMaps, advance_turn, find_service, is_allowed_source, is_service};
-use crate::tables::{Maps, to_result};
+use crate::state::connections::track_reply;
+use crate::state::metrics::is_written;
+use crate::state::tables::{Maps, to_result};
 
 // The loader sets the size.
 #[btf_map]

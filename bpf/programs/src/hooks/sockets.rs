@@ -26,9 +26,9 @@ use landbridge_bpf_maps::{
 use landbridge_bpf_verdict::packet::protocol;
 
 use crate::config::{has_socket_errors, is_for_host_sockets_only, namespace};
-use crate::events::{trace_socket, wants_arrivals};
-use crate::metrics::{count, is_written};
+use crate::packet::events::{trace_socket, wants_arrivals};
 use crate::services::{find_service, select_backend};
+use crate::state::metrics::{count, is_written};
 
 #[btf_map]
 static CONNECTED: Array<ConnectedSocket, { CONNECTED_LEN as usize }> = Array::new();

@@ -4,29 +4,21 @@ use core::mem::MaybeUninit;
 
 use aya_ebpf::{
     Global,
-    bindings::{__sk_buff, BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
+    bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
     btf_maps::{Array, HashMap, LpmTrie, lpm_trie::Key},
     macros::btf_map,
-    programs::TcContext,
 };
-#[cfg(feature = "trial")]
-use landbridge_bpf_maps::InjectedFault;
 use landbridge_bpf_maps::{
     Address, Direction, Endpoint, IpcacheEntry, IpcacheLine, NODES_LEN, NodeEntry, NodeNumber, PolicyEntry,
-    PolicyKey, PolicySet, Reason, identity,
+    PolicyKey, Reason, identity,
 };
-#[cfg(feature = "trial")]
-use landbridge_bpf_verdict::packet::tcp;
 use landbridge_bpf_verdict::{
-    ConntrackStatus, Decision, Flow, Ipcache, PolicyQuery, Rules, admit,
-    conntrack::to_nanoseconds,
-    decide, identity as addresses,
+    Decision, Flow, Ipcache, PolicyQuery, Rules, decide, identity as addresses,
     ipcache::{self, Lookup},
     range_verdict, range_verdicts, sender, verdicts,
 };
 
 use crate::config::cluster_shift;
-use crate::events;
 
 // The loader sets the sizes.
 #[btf_map]
@@ -185,63 +177,6 @@ pub extern "C" fn range_verdict_global(key: *const PolicyKey, bits: u32) -> u64 
     unsafe { key.as_ref() }.map_or(0, |key| u64::from(range_verdict(&Maps, key, bits as u8)))
 }
 
-/// See [`check_endpoint`]. Returns the drop reason, or the [`ConntrackStatus`] in the second byte.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn check_endpoint_global(
-    endpoint: *const Endpoint,
-    ingress: u32,
-    flow: *mut Flow,
-    peer: u32,
-) -> u64 {
-    // SAFETY: as in `verdicts_global`, and the caller lends the flow.
-    let (Some(endpoint), Some(flow)) = (unsafe { endpoint.as_ref() }, unsafe { flow.as_mut() }) else {
-        return u64::from(Reason::POLICY_DENIED.0);
-    };
-    #[cfg(feature = "trial")]
-    if crate::trial::has_fault(InjectedFault::PolicySkippedForReplies) && flow.tcp_flags & tcp::ACK != 0 {
-        return 0;
-    }
-    let now = to_nanoseconds(flow.time);
-    match admit(&Maps, endpoint, direction_of(ingress), flow, peer, now, cluster_shift()) {
-        Ok(status) => u64::from(status.0) << 8,
-        Err(reason) => u64::from(reason.0),
-    }
-}
-
-/// Converts 1 to ingress and 0 to egress. Without a branch, because the compiler would make a copy of the code behind it for
-/// each direction, and the verifier would check both.
-#[inline(always)]
-fn direction_of(ingress: u32) -> Direction {
-    const _: () = assert!(Direction::Ingress as u8 == 1 && Direction::Egress as u8 == 2);
-    // SAFETY: the number is 1 or 2.
-    unsafe { core::mem::transmute(core::hint::black_box(2 - (ingress & 1) as u8)) }
-}
-
-/// Converts the result of [`check_endpoint_global`].
-#[inline(always)]
-fn to_status(number: u64) -> Result<ConntrackStatus, Reason> {
-    to_result(number & 0xff).map(|()| ConntrackStatus((number >> 8) as u8))
-}
-
-/// Reports the result of [`check_endpoint_global`], which is in the lower half of `outcome_and_peer`.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn report_verdict_global(
-    skb: *mut __sk_buff,
-    endpoint: *const Endpoint,
-    ingress: u32,
-    flow: *const Flow,
-    outcome_and_peer: u64,
-) -> u64 {
-    // SAFETY: as in `verdicts_global`.
-    if let (Some(endpoint), Some(flow)) = (unsafe { endpoint.as_ref() }, unsafe { flow.as_ref() }) {
-        let identities = (endpoint.identity, (outcome_and_peer >> 32) as u32);
-        events::policy_verdict(skb, flow, direction_of(ingress), identities, to_status(outcome_and_peer));
-    }
-    0
-}
-
 /// See [`check_sender`].
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -326,33 +261,6 @@ pub fn to_result(number: u64) -> Result<(), Reason> {
         0 => Ok(()),
         reason => Err(Reason(reason as u8)),
     }
-}
-
-/// Checks whether an endpoint may send or receive a packet, and fills in the ports of a later fragment.
-/// `peer` is the identity of the other side. See [`admit`].
-///
-/// # Errors
-/// The drop reason.
-#[inline(always)]
-pub fn check_endpoint(
-    ctx: &TcContext,
-    endpoint: &Endpoint,
-    direction: Direction,
-    flow: &mut Flow,
-    peer: u32,
-) -> Result<ConntrackStatus, Reason> {
-    let is_ingress = matches!(direction, Direction::Ingress);
-    let number = check_endpoint_global(endpoint, u32::from(is_ingress), flow, peer);
-    if (if is_ingress { endpoint.ingress } else { endpoint.egress }) != PolicySet::NOT_ENFORCED {
-        report_verdict_global(
-            ctx.skb.skb,
-            endpoint,
-            u32::from(is_ingress),
-            flow,
-            number | u64::from(peer) << 32,
-        );
-    }
-    to_status(number)
 }
 
 /// Checks the source and the identity of a packet from a tunnel, see [`sender::check`].

@@ -9,8 +9,8 @@ use aya_ebpf::{
 use landbridge_bpf_maps::ServiceKey;
 
 use crate::config::{has_socket_errors, namespace};
+use crate::hooks::sockets::{Family, PROCEED, REFUSE, SocketAddress};
 use crate::services::is_service;
-use crate::sockets::{Family, PROCEED, REFUSE, SocketAddress};
 
 const EADDRINUSE: i32 = 98;
 

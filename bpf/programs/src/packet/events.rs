@@ -20,9 +20,9 @@ use landbridge_bpf_maps::{
 };
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, budget, packet::tcp};
 
-use crate::frame::read_packet_global;
-use crate::tables::identity_of;
-use crate::tunnel::tunnel_identity;
+use crate::packet::frame::read_packet_global;
+use crate::packet::tunnel::tunnel_identity;
+use crate::state::tables::identity_of;
 
 #[map]
 static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);

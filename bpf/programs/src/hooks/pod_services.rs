@@ -6,23 +6,23 @@
 //!  pod ◄─ pod_reply ◄┈ from_pod, pod_to_backend, from_overlay, from_uplink
 //! ```
 //!
-//! Dotted arrows are [tail calls](crate::tail_calls). Replies through the stack are translated by `to_pod`.
+//! Dotted arrows are [tail calls](crate::packet::tail_calls). Replies through the stack are translated by `to_pod`.
 //! The programs behind a policy check do not repeat it.
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{Direction, Endpoint, Reason, ServiceFlow, Step, TracePoint, identity};
 use landbridge_bpf_verdict::{Flow, Fragments, Scope, icmp_error::IcmpError};
 
-use crate::connections::is_reply;
-use crate::events::{trace, trace_arrival};
-use crate::frame::{Dropped, OrDrop, Outcome, PASS, deliver, finish, is_ttl_expired, read_packet};
-use crate::icmp_error::tunnel_mtu_error;
-use crate::metrics::count;
-use crate::pod::drop_with_error;
-use crate::rewrite::{End, rewrite};
-use crate::service_nat::{self, Client, find_backend, reverse_dnat};
-use crate::tables::{Maps, endpoint, ipcache_entry};
-use crate::tail_calls::{TailCallArgs, tail_call};
+use crate::hooks::pod::drop_with_error;
+use crate::packet::events::{trace, trace_arrival};
+use crate::packet::frame::{Dropped, OrDrop, Outcome, PASS, deliver, finish, is_ttl_expired, read_packet};
+use crate::packet::icmp_error::tunnel_mtu_error;
+use crate::packet::rewrite::{End, rewrite};
+use crate::packet::tail_calls::{TailCallArgs, tail_call};
+use crate::services::nat::{self, Client, find_backend, reverse_dnat};
+use crate::state::connections::is_reply;
+use crate::state::metrics::count;
+use crate::state::tables::{Maps, endpoint, ipcache_entry};
 
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;
@@ -44,7 +44,7 @@ pub fn pod_reply(ctx: TcContext) -> i32 {
 /// Delivers a packet to the pod that sent it, with the hairpin address as the source.
 #[classifier]
 pub fn pod_hairpin(ctx: TcContext) -> i32 {
-    let outcome = deliver_changed(&ctx, |ctx, flow, _| service_nat::hairpin_snat(ctx, flow));
+    let outcome = deliver_changed(&ctx, |ctx, flow, _| nat::hairpin_snat(ctx, flow));
     finish(&ctx, outcome)
 }
 

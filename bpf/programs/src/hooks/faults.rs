@@ -27,14 +27,14 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{is_direct, overlay_interface, to_underlay};
-use crate::frame::{
+use crate::packet::frame::{
     DROP, Dropped, OrDrop, Outcome, PASS, apply_hop, arrival_interface, finish, interface, mac_addresses_of,
     mark, read_packet, redirect_to_endpoint,
 };
-use crate::icmp_error::{ErrorSource, reply_with_error_from};
-use crate::overlay::TUNNEL_KEY_SET;
-use crate::tables::{Maps, endpoint, ipcache_entry};
-use crate::tunnel::{node_underlay, set_tunnel_key, tunnel_identity};
+use crate::packet::icmp_error::{ErrorSource, reply_with_error_from};
+use crate::packet::tunnel::TUNNEL_KEY_SET;
+use crate::packet::tunnel::{node_underlay, set_tunnel_key, tunnel_identity};
+use crate::state::tables::{Maps, endpoint, ipcache_entry};
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;

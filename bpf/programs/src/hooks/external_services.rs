@@ -10,7 +10,7 @@
 //!
 //! A backend on this node sees the client's address, one on another node sees the address of this node.
 //!
-//! Dotted arrows are [tail calls](crate::tail_calls). Replies of the node itself are translated by
+//! Dotted arrows are [tail calls](crate::packet::tail_calls). Replies of the node itself are translated by
 //! `to_uplink` and `to_overlay`.
 //!
 //! The node that is called selects the backend; the next node sees a packet for a pod. If the backend is a
@@ -32,21 +32,23 @@ use landbridge_bpf_maps::{
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Fragments, Scope, Translated, icmp_error::IcmpError};
 
 use crate::config::{is_direct, overlay_interface, to_underlay};
-use crate::events::{trace, trace_arrival};
-use crate::frame::{
+use crate::hooks::overlay::pass_to_node;
+use crate::packet::events::{trace, trace_arrival};
+use crate::packet::frame::{
     DROP, Dropped, OrDrop, Outcome, PASS, apply_hop, deliver, finish, interface, is_ttl_expired, read_packet,
     set_host_packet,
 };
-use crate::icmp_error::{ErrorSource, reply_with_error_from, tunnel_mtu_error};
-use crate::masquerade::{MasqueradeClient, Translation, masquerade_source, reverse_masquerade};
-use crate::metrics::count;
-use crate::overlay::{TUNNEL_KEY_SET, pass_to_node};
-use crate::rewrite::{End, rewrite, rewrite_sender};
-use crate::routing::uplink_towards;
-use crate::service_nat::{Client, find_backend, reverse_dnat_external};
-use crate::tables::{Maps, check_endpoint, endpoint, ipcache_entry, sender_entry};
-use crate::tail_calls::{TailCallArgs, tail_call};
-use crate::tunnel::{node_underlay, set_tunnel_key};
+use crate::packet::icmp_error::{ErrorSource, reply_with_error_from, tunnel_mtu_error};
+use crate::packet::policy::check_endpoint;
+use crate::packet::rewrite::{End, rewrite, rewrite_sender};
+use crate::packet::routing::uplink_towards;
+use crate::packet::tail_calls::{TailCallArgs, tail_call};
+use crate::packet::tunnel::TUNNEL_KEY_SET;
+use crate::packet::tunnel::{node_underlay, set_tunnel_key};
+use crate::services::nat::{Client, find_backend, reverse_dnat_external};
+use crate::state::masquerade::{MasqueradeClient, Translation, masquerade_source, reverse_masquerade};
+use crate::state::metrics::count;
+use crate::state::tables::{Maps, endpoint, ipcache_entry, sender_entry};
 
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;

@@ -10,22 +10,23 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{is_direct, is_masquerading, to_underlay};
-use crate::events::{trace, trace_arrival, trace_untracked};
-use crate::flow_cache::{cache_flow, fast_path, generation};
-use crate::frame::{
+use crate::packet::events::{trace, trace_arrival, trace_untracked};
+use crate::packet::flow_cache::{cache_flow, fast_path, generation};
+use crate::packet::frame::{
     DROP, Dropped, OrDrop, Outcome, PASS, arrival_interface, deliver, finish, interface, is_ttl_expired,
     read_packet,
 };
-use crate::icmp_error::reply_with_error;
-use crate::masquerade::{
+use crate::packet::icmp_error::reply_with_error;
+use crate::packet::policy::check_endpoint;
+use crate::packet::rewrite::{End, rewrite};
+use crate::packet::routing::is_left_to_stack;
+use crate::packet::tail_calls::{TailCallArgs, tail_call};
+use crate::services::nat::{Client, forget_external_flow, is_for_service, reverse_dnat_external};
+use crate::state::masquerade::{
     MasqueradeClient, Translation, masquerade_source, may_be_masquerade_reply, reverse_masquerade,
 };
-use crate::metrics::count;
-use crate::rewrite::{End, rewrite};
-use crate::routing::is_left_to_stack;
-use crate::service_nat::{Client, forget_external_flow, is_for_service, reverse_dnat_external};
-use crate::tables::{check_endpoint, endpoint, ipcache_entry, is_error_of_tunnelled, sender_entry};
-use crate::tail_calls::{TailCallArgs, tail_call};
+use crate::state::metrics::count;
+use crate::state::tables::{endpoint, ipcache_entry, is_error_of_tunnelled, sender_entry};
 
 const IN: Direction = Direction::Ingress;
 

@@ -19,8 +19,8 @@ use landbridge_bpf_verdict::{
     fragment,
 };
 
-use crate::metrics::is_written;
-use crate::tables::{Maps, to_result};
+use crate::state::metrics::is_written;
+use crate::state::tables::{Maps, to_result};
 
 // The loader sets the size.
 #[btf_map]

@@ -5,23 +5,20 @@ use landbridge_bpf_maps::{Direction, ForwardTo, Hook, NodeNumber, Reason, Step, 
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, icmp_error::IcmpError};
 
 use crate::config::{is_masquerading, is_of_this_node, overlay_interface};
-use crate::events::{trace, trace_arrival, trace_untracked};
-use crate::flow_cache::{cache_flow, fast_path, generation};
-use crate::frame::{
+use crate::packet::events::{trace, trace_arrival, trace_untracked};
+use crate::packet::flow_cache::{cache_flow, fast_path, generation};
+use crate::packet::frame::{
     DROP, Dropped, OrDrop, Outcome, PASS, arrival_interface, deliver, finish, is_ttl_expired, mark,
     read_packet, set_host_packet,
 };
-use crate::icmp_error::reply_with_error;
-use crate::masquerade::may_be_external;
-use crate::metrics::count;
-use crate::service_nat::{forget_external_flow, reverse_dnat_external};
-use crate::tables::{check_endpoint, check_sender, endpoint, ipcache_entry};
-use crate::tail_calls::{TailCallArgs, tail_call};
-use crate::tunnel::{TunnelKey, node_underlay, read_tunnel_key, set_tunnel_key};
-
-/// Mark of packets that [`from_pod`](crate::pod::from_pod) has already given a tunnel key. Other processes of
-/// the node may set it as well; their packets have no tunnel key, and the interface drops them.
-pub const TUNNEL_KEY_SET: u32 = 0x4c42_0001;
+use crate::packet::icmp_error::reply_with_error;
+use crate::packet::policy::check_endpoint;
+use crate::packet::tail_calls::{TailCallArgs, tail_call};
+use crate::packet::tunnel::{TUNNEL_KEY_SET, TunnelKey, node_underlay, read_tunnel_key, set_tunnel_key};
+use crate::services::nat::{forget_external_flow, reverse_dnat_external};
+use crate::state::masquerade::may_be_external;
+use crate::state::metrics::count;
+use crate::state::tables::{check_sender, endpoint, ipcache_entry};
 
 /// Hook: packets from other nodes. Known flows take the fast path.
 #[classifier]

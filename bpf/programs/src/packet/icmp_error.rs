@@ -9,10 +9,10 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{is_direct, overlay_mtu, router, router6};
-use crate::events;
-use crate::frame::set_host_packet;
-use crate::metrics::count;
-use crate::tunnel::{node_underlay, tunnel_mtu};
+use crate::packet::events;
+use crate::packet::frame::set_host_packet;
+use crate::packet::tunnel::{node_underlay, tunnel_mtu};
+use crate::state::metrics::count;
 
 /// Updates the kernel's checksum over the whole packet after a write.
 pub const BPF_F_RECOMPUTE_CSUM: u64 = 1;

@@ -1,0 +1,12 @@
+//! The programs: one module for each place where the kernel calls them, and for their further steps.
+
+pub mod binds;
+pub mod external_services;
+pub mod faults;
+pub mod overlay;
+pub mod pod;
+pub mod pod_services;
+pub mod sockets;
+#[cfg(feature = "trial")]
+mod trial;
+pub mod uplink;

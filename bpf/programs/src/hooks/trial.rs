@@ -1,0 +1,62 @@
+//! Programs for benchmarks and tests. Only the object for tests has them.
+
+use aya_ebpf::{
+    helpers::{bpf_get_prandom_u32, bpf_redirect},
+    macros::classifier,
+    programs::TcContext,
+};
+use landbridge_bpf_maps::{Address, TRIAL_ADDRESSES, identity};
+
+use crate::config::overlay_interface;
+use crate::packet::frame::{DROP, PASS};
+use crate::packet::tunnel::write_key;
+use crate::state::tables::ipcache_entry;
+use crate::trial::read_tunnel_key;
+
+/// Benchmark: an empty program.
+#[classifier]
+pub fn no_op(_: TcContext) -> i32 {
+    PASS
+}
+
+/// Benchmark: a program that only sends the packet into a tunnel.
+#[classifier]
+pub fn encapsulate(ctx: TcContext) -> i32 {
+    if !write_key(ctx.skb.skb, &Address::from_ipv4([172, 30, 2, 1]), identity::FIRST_ALLOCATED) {
+        return DROP;
+    }
+    // SAFETY: the helper takes two numbers.
+    unsafe { bpf_redirect(overlay_interface(), 0) as i32 }
+}
+
+/// One of the first [`TRIAL_ADDRESSES`] addresses of 10.0.0.0/8, at random.
+#[inline(always)]
+fn random_address() -> Address {
+    // SAFETY: the helper takes no arguments.
+    let number = unsafe { bpf_get_prandom_u32() } % TRIAL_ADDRESSES;
+    Address::from_ipv4((10 << 24 | number).to_be_bytes())
+}
+
+/// Looks up the identity of the tunnel key's address, and returns it as the mark.
+#[classifier]
+pub fn lookup_tunnel_source(ctx: TcContext) -> i32 {
+    if let Some((_, address)) = read_tunnel_key(&ctx) {
+        ctx.set_mark(ipcache_entry(&address).identity);
+    }
+    PASS
+}
+
+/// Benchmark: looks up a random address. The result is stored in the mark, so that the compiler keeps the
+/// lookup.
+#[classifier]
+pub fn lookup_random(ctx: TcContext) -> i32 {
+    ctx.set_mark(ipcache_entry(&random_address()).identity);
+    PASS
+}
+
+/// Benchmark: [`lookup_random`] without the lookup.
+#[classifier]
+pub fn no_lookup(ctx: TcContext) -> i32 {
+    ctx.set_mark(random_address().words()[3]);
+    PASS
+}

@@ -1,0 +1,12 @@
+//! What programs do with one packet: parse, check, rewrite, forward and report it.
+
+pub mod events;
+pub mod flow_cache;
+pub mod frame;
+pub mod icmp_error;
+pub mod ndp;
+pub mod policy;
+pub mod rewrite;
+pub mod routing;
+pub mod tail_calls;
+pub mod tunnel;

@@ -1,0 +1,6 @@
+//! The maps of addresses, endpoints, policies, connections and counters.
+
+pub mod connections;
+pub mod masquerade;
+pub mod metrics;
+pub mod tables;
