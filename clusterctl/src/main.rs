@@ -1,38 +1,12 @@
 //! The command line of Landbridge. Each subcommand has a file of its own; `demo` is a crate.
 
-mod admin;
-mod bpf;
-mod cells;
-mod certs;
-mod check;
-mod completion;
-mod confirmation;
-mod connect;
-mod contexts;
-mod disconnect;
-mod drain;
-mod drill;
-mod events;
-mod forward;
-mod install;
-mod invite;
-mod kubernetes;
-mod man_pages;
-mod mesh;
-mod nodes;
-mod observe;
-mod peers;
-mod policy;
-mod prune;
-mod reading;
-mod replace_ca;
-mod report;
-mod services;
-mod status;
-mod top;
-mod traffic;
-mod ui;
-mod why;
+// Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
+
+mod commands;
+
+mod terminal;
+
+mod client;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -45,6 +19,12 @@ use clap_complete::CompleteEnv;
 use landbridge_output::{
     ColorChoice, Tone, disable_pager, eprintln, escaped_lines, is_closed_pipe, use_ascii,
 };
+
+use crate::commands::{
+    bpf, certs, check, connect, disconnect, drain, drill, events, forward, install, invite, man_pages, nodes,
+    observe, peers, policy, prune, replace_ca, report, services, status, top, ui, why,
+};
+use crate::terminal::completion;
 
 /// Connect Kubernetes clusters into one network
 #[derive(Parser)]

@@ -1,0 +1,166 @@
+//! Connects to the admin API of a cluster.
+//!
+//! ```text
+//! clusterctl ─┬─ Unix socket ───────────────────────────────────┬─► apiserver
+//!             └─ Kubernetes API, port-forward ─► TLS, token ────┘
+//! ```
+//!
+//! So no other machine can reach the admin API, and Kubernetes decides who may use it.
+
+mod port_forward;
+
+use std::fmt;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use hyper_util::rt::TokioIo;
+use landbridge_agent_api::trace::trace_client::TraceClient;
+use landbridge_agent_api::{FlowServer, OWN_NODES_ONLY};
+use landbridge_apiserver_api::v1::admin_client::AdminClient;
+use landbridge_output::escaped_lines;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::{Code, Status};
+use tower::service_fn;
+
+use self::port_forward::ApiserverPod;
+use crate::client::contexts::{Access, ClusterContext};
+use crate::client::kubernetes::client;
+
+/// Longest time for one call. No call makes the cluster wait longer for another cluster.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A connection to the admin API of a cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Cluster {
+    pub(crate) context: ClusterContext,
+    pub(crate) api: AdminClient<Channel>,
+    /// The same connection, for the flow relay.
+    pub(crate) channel: Channel,
+}
+
+impl fmt::Display for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.context.name)
+    }
+}
+
+impl Cluster {
+    pub(crate) async fn open(context: ClusterContext) -> anyhow::Result<Self> {
+        if let Access::Invalid(reason) = &context.access {
+            bail!("{reason}");
+        }
+        let connected = match Target::find(&context.access).await {
+            Ok(target) => target.channel().await,
+            Err(error) => Err(error),
+        };
+        let channel = connected
+            .with_context(|| format!("cluster {} does not respond at {}", context.name, context.access))?;
+        // A status has no fixed size.
+        let api = AdminClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+        Ok(Self { context, api, channel })
+    }
+
+    /// Returns a client of the API that follows connections.
+    pub(crate) fn trace(&self) -> TraceClient<Channel> {
+        TraceClient::new(self.channel.clone())
+    }
+
+    /// Returns the flow relay of the cluster.
+    pub(crate) fn flow_server(&self) -> FlowServer {
+        let channel = Ok(self.channel.clone());
+        FlowServer { name: self.context.name.clone(), is_relay: true, channel, check: None }
+    }
+
+    /// Turns an error of the cluster's API into one that names the cluster.
+    pub(crate) fn error(&self, status: &Status) -> anyhow::Error {
+        if status.code() == Code::Unimplemented {
+            return anyhow!("cluster {self}: its apiserver does not know this command yet; upgrade it");
+        }
+        let message = escaped_lines(status.message());
+        if message.starts_with(&format!("cluster {self} ")) {
+            return anyhow!(message);
+        }
+        anyhow!("cluster {self}: {message}")
+    }
+}
+
+/// Waits for the answer of a cluster, for `timeout` at most.
+pub(crate) async fn in_time<T>(
+    cluster: &str,
+    timeout: Duration,
+    answer: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    tokio::time::timeout(timeout, answer).await.unwrap_or_else(|_| {
+        bail!(
+            "cluster {cluster} did not respond within {}; check its apiserver",
+            humantime::format_duration(timeout)
+        )
+    })
+}
+
+/// Returns the metadata for calls of several flow relays: each reports its own nodes only, unless there is a single one.
+pub(crate) fn relay_metadata(relays: usize) -> MetadataMap {
+    let mut metadata = MetadataMap::new();
+    if relays > 1 {
+        metadata.insert(OWN_NODES_ONLY, MetadataValue::from_static("true"));
+    }
+    metadata
+}
+
+/// The endpoint needs a URL, but the connectors ignore it.
+fn endpoint() -> Endpoint {
+    Endpoint::from_static("http://admin.landbridge.io").connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT)
+}
+
+/// Where the admin API of a cluster is.
+#[derive(Clone)]
+pub(crate) enum Target {
+    Socket(PathBuf),
+    Pod(Box<ApiserverPod>),
+}
+
+/// A connection to an admin API.
+pub(crate) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
+
+impl Target {
+    /// # Errors
+    /// If the cluster has no running apiserver.
+    pub(crate) async fn find(access: &Access) -> anyhow::Result<Self> {
+        match access {
+            Access::Socket(path) => Ok(Self::Socket(path.clone())),
+            Access::Invalid(reason) => bail!("{reason}"),
+            Access::Kubernetes { kubeconfig, context } => {
+                let client = client(kubeconfig.as_ref().clone(), context).await?;
+                Ok(Self::Pod(Box::new(ApiserverPod::find(client).await?)))
+            }
+        }
+    }
+
+    pub(crate) async fn connect(&self) -> io::Result<Box<dyn Connection>> {
+        match self {
+            Self::Socket(path) => Ok(Box::new(UnixStream::connect(path).await?)),
+            Self::Pod(pod) => pod.connect().await.map_err(|error| io::Error::other(format!("{error:#}"))),
+        }
+    }
+
+    async fn channel(self) -> anyhow::Result<Channel> {
+        let advice = match self {
+            Self::Socket(_) => "; check that its landbridge-apiserver is running",
+            Self::Pod(_) => "",
+        };
+        let connector = service_fn(move |_: Uri| {
+            let target = self.clone();
+            async move { target.connect().await.map(TokioIo::new) }
+        });
+        let connected = endpoint().connect_with_connector(connector).await;
+        connected.map_err(|error| anyhow!("{}{advice}", anyhow::Error::from(error).root_cause()))
+    }
+}

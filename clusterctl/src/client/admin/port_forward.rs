@@ -1,0 +1,120 @@
+//! Reaches the admin API in the apiserver's pod through the Kubernetes API, and logs in; see [`login`].
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, anyhow, ensure};
+use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, ServiceAccount};
+use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
+use kube::api::{ListParams, PostParams};
+use kube::{Api, Client, ResourceExt as _};
+use landbridge_apiserver_api::certificates::{AUDIENCE, CA_CONFIG_MAP};
+use landbridge_apiserver_api::login;
+use landbridge_output::escaped;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream};
+use tokio_rustls::TlsConnector;
+
+use super::Connection;
+use crate::client::kubernetes::api_error;
+
+/// The `ClusterRoleBinding` of the apiserver in the chart.
+const BINDING: &str = "landbridge-apiserver";
+/// The shortest validity that Kubernetes allows. A token is needed for one login.
+const TOKEN_SECONDS: i64 = 600;
+
+/// The pod of a running apiserver.
+#[derive(Clone)]
+pub(crate) struct ApiserverPod {
+    client: Client,
+    namespace: String,
+    name: String,
+}
+
+impl ApiserverPod {
+    pub(super) async fn find(client: Client) -> anyhow::Result<Self> {
+        // Only an administrator of the cluster can write the binding. In other namespaces, any user can give a pod the label.
+        let binding =
+            Api::<ClusterRoleBinding>::all(client.clone()).get_opt(BINDING).await.map_err(api_error)?;
+        let namespace = binding.and_then(|binding| binding.subjects?.into_iter().next()?.namespace);
+        let namespace =
+            namespace.context("Landbridge is not installed there: use `clusterctl install --wait`")?;
+        let running = ListParams::default()
+            .labels("app.kubernetes.io/name=landbridge-apiserver")
+            .fields("status.phase=Running");
+        let pods =
+            Api::<Pod>::namespaced(client.clone(), &namespace).list(&running).await.map_err(api_error)?;
+        // A replica that is not ready may wait for the others.
+        let running = pods.into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
+        let pod = running.max_by_key(is_ready).context(
+            "it has no running pod of landbridge-apiserver: use `clusterctl install --wait`, or look at its deployment",
+        )?;
+        Ok(Self { client, namespace, name: pod.name_any() })
+    }
+
+    pub(super) async fn connect(&self) -> anyhow::Result<Box<dyn Connection>> {
+        let (stream, tls, token) = tokio::try_join!(self.forward(), self.tls(), self.token())?;
+        let stream = tls.connect(ServerName::try_from("localhost")?, stream).await.map_err(|error| {
+            anyhow!("pod {} does not serve the admin API ({error}); look at its log", self.name)
+        })?;
+        let (mut stream, mut answer) = (BufReader::new(stream), String::new());
+        stream.write_all(format!("{token}\n").as_bytes()).await?;
+        stream.flush().await?;
+        (&mut stream).take(login::MAX_LINE_BYTES).read_line(&mut answer).await?;
+        let answer = answer.trim_end();
+        ensure!(answer == login::ACCEPTED, "the apiserver refuses the login: {}", escaped(answer));
+        Ok(Box::new(stream))
+    }
+
+    /// The port-forward ends when its stream is dropped.
+    async fn forward(&self) -> anyhow::Result<DuplexStream> {
+        let pods = Api::<Pod>::namespaced(self.client.clone(), &self.namespace);
+        let mut forward = pods.portforward(&self.name, &[login::PORT]).await.map_err(|error| {
+            anyhow!(
+                "cannot forward a port of pod {} ({error}); you need the permission pods/portforward in namespace {}",
+                self.name,
+                self.namespace
+            )
+        })?;
+        forward.take_stream(login::PORT).context("the port-forward has no stream")
+    }
+
+    async fn tls(&self) -> anyhow::Result<TlsConnector> {
+        let config_maps = Api::<ConfigMap>::namespaced(self.client.clone(), &self.namespace);
+        let data = config_maps.get(CA_CONFIG_MAP).await.map_err(api_error)?.data.unwrap_or_default();
+        let mut roots = RootCertStore::empty();
+        let certificates = data.get("ca.crt").map(String::as_bytes).unwrap_or_default();
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(certificates).flatten());
+        ensure!(!roots.is_empty(), "ConfigMap {CA_CONFIG_MAP} has no certificate; restart pod {}", self.name);
+        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
+        Ok(Arc::new(config.with_no_client_auth()).into())
+    }
+
+    async fn token(&self) -> anyhow::Result<String> {
+        let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &self.namespace);
+        let spec = TokenRequestSpec {
+            audiences: vec![AUDIENCE.to_owned()],
+            expiration_seconds: Some(TOKEN_SECONDS),
+            bound_object_ref: None,
+        };
+        let request = TokenRequest { spec, ..TokenRequest::default() };
+        let created =
+            accounts.create_token_request(login::SERVICE_ACCOUNT, &PostParams::default(), &request).await;
+        let created = created.map_err(|error| match error {
+            kube::Error::Api(status) if status.code == 404 => {
+                anyhow!("it has no service account {}: run `clusterctl upgrade`", login::SERVICE_ACCOUNT)
+            }
+            error => api_error(error),
+        });
+        let status = created?.status;
+        status.map(|status| status.token).context("Kubernetes has returned no token")
+    }
+}
+
+fn is_ready(pod: &Pod) -> bool {
+    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.into_iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}

@@ -1,0 +1,342 @@
+//! Finds clusters by name: in the configuration file, among those of `clusterctl demo up`, and in the kubeconfig.
+//!
+//! ```yaml
+//! # ~/.config/landbridge/clusterctl.yaml
+//! clusters:
+//!   - name: a
+//!     admin: unix:///run/landbridge/admin.sock
+//!   - name: paris
+//!     context: admin@paris    # of the kubeconfig
+//! ```
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::{env, fmt, fs};
+
+use anyhow::{Context as _, anyhow, bail};
+use clap::Args;
+use kube::config::Kubeconfig;
+use serde::Deserialize;
+
+use crate::client::kubernetes::read_kubeconfig;
+
+/// The socket of the admin API on a machine that runs an apiserver.
+const LOCAL_SOCKET: &str = "/run/landbridge/admin.sock";
+
+/// The name of this machine's cluster if there is no configuration file.
+const LOCAL: &str = "local";
+
+const CONFIG_VARIABLE: &str = "CLUSTERCTL_CONFIG";
+
+/// The flags that select the files with the names of clusters.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct Contexts {
+    /// File with names of clusters [default: ~/.config/landbridge/clusterctl.yaml]
+    ///
+    /// Clusters have the address of an admin API or a context of the kubeconfig: `clusters: [{name: a, admin:
+    /// "unix:///run/landbridge/admin.sock"}, {name: paris, context: admin@paris}]`.
+    #[arg(long, env = CONFIG_VARIABLE, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Kubeconfig. Each of its contexts is the name of a cluster, too [default: KUBECONFIG or ~/.kube/config]
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// The content of the kubeconfig. A mesh may have hundreds of contexts, which need it one after the other.
+    #[arg(skip)]
+    loaded: OnceLock<Kubeconfig>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Config {
+    clusters: Vec<Entry>,
+}
+
+/// A cluster in the configuration file.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    name: String,
+    admin: Option<String>,
+    context: Option<String>,
+}
+
+/// A cluster, and how to reach its admin API.
+#[derive(Clone, Debug)]
+pub(crate) struct ClusterContext {
+    /// The name for the command line. The cluster may call itself something else.
+    pub(crate) name: String,
+    pub(crate) access: Access,
+}
+
+/// How to reach the admin API of a cluster.
+#[derive(Clone, Debug)]
+pub(crate) enum Access {
+    /// On this machine.
+    Socket(PathBuf),
+    /// Through the Kubernetes API.
+    Kubernetes { kubeconfig: Box<Kubeconfig>, context: String },
+    /// The configuration is wrong, for this reason. Commands treat the cluster like one that does not respond.
+    Invalid(String),
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Socket(path) => write!(f, "unix://{}", path.display()),
+            Self::Kubernetes { context, .. } => write!(f, "the Kubernetes API of context {context}"),
+            Self::Invalid(reason) => f.write_str(reason),
+        }
+    }
+}
+
+impl Contexts {
+    /// The files of a user who sets no flags.
+    pub(crate) fn from_environment() -> Self {
+        Self { config: env::var_os(CONFIG_VARIABLE).map(PathBuf::from), ..Self::default() }
+    }
+
+    /// Returns the names of all clusters, for completions. Ignores files that cannot be read.
+    pub(crate) fn names(&self) -> BTreeSet<String> {
+        let config = self.load().ok().and_then(|(_, config)| config);
+        let demo = self.demo().ok().flatten().map(|(_, config)| config);
+        let entries = config.into_iter().chain(demo).flat_map(|config| config.clusters);
+        let contexts = self.kubeconfig().into_iter().flat_map(|kubeconfig| &kubeconfig.contexts);
+        let contexts = contexts.map(|context| context.name.clone());
+        entries.map(|entry| entry.name).chain(contexts).collect()
+    }
+
+    /// Finds a cluster by its name in the configuration or the kubeconfig. `name` may also be the address of an
+    /// admin API.
+    pub(crate) fn find(&self, name: &str) -> anyhow::Result<ClusterContext> {
+        if let Some(path) = name.strip_prefix("unix://") {
+            return Ok(ClusterContext { name: name.to_owned(), access: Access::Socket(path.into()) });
+        }
+        let (path, config) = self.load()?;
+        let entries = config.map(|config| config.clusters);
+        if let Some(entry) = entries.iter().flatten().find(|entry| entry.name == name) {
+            return Ok(self.resolve(&path, entry));
+        }
+        // Before the kubeconfig: a command for the demo must not drain a real cluster.
+        let demo = self.demo();
+        if let Ok(Some((path, demo))) = &demo
+            && let Some(entry) = demo.clusters.iter().find(|entry| entry.name == name)
+        {
+            return Ok(self.resolve(path, entry));
+        }
+        let contexts = match self.kubernetes(name) {
+            Ok(Ok(found)) => return Ok(found),
+            Ok(Err(contexts)) => list(contexts.iter()),
+            Err(error) if self.kubeconfig.is_some() => return Err(error),
+            Err(_) => "none".to_owned(),
+        };
+        if name == LOCAL && entries.is_none() {
+            return Ok(local());
+        }
+        let known = list(entries.iter().flatten().map(|entry| &entry.name));
+        Err(anyhow!(
+            "unknown cluster {name:?}: {} has {known}, and the kubeconfig has the contexts {contexts}; add it to one of \
+             them, or use the address of its admin API, such as unix://{LOCAL_SOCKET}{}",
+            path.display(),
+            if demo.is_err() { "; a cluster of `demo up` needs sudo" } else { "" }
+        ))
+    }
+
+    /// Finds these clusters. If `names` is empty, finds all clusters of the configuration; without one, those of the
+    /// demo, the cluster of this machine, or that of the kubeconfig's current context.
+    pub(crate) fn find_all(&self, names: &[String]) -> anyhow::Result<Vec<ClusterContext>> {
+        if !names.is_empty() {
+            return names.iter().map(|name| self.find(name)).collect();
+        }
+        let (path, config) = self.load()?;
+        let Some(config) = config else {
+            if let Ok(Some((path, demo))) = self.demo() {
+                return Ok(demo.clusters.iter().map(|entry| self.resolve(&path, entry)).collect());
+            }
+            if Path::new(LOCAL_SOCKET).exists() {
+                return Ok(vec![local()]);
+            }
+            let current = self.kubeconfig().ok().and_then(|kubeconfig| kubeconfig.current_context.clone());
+            let current = current.with_context(|| {
+                format!(
+                    "no cluster is known: name one, add it to {}, or set the current context of the kubeconfig",
+                    path.display()
+                )
+            })?;
+            return Ok(vec![self.find(&current)?]);
+        };
+        if config.clusters.is_empty() {
+            bail!("{} has no clusters: add one, or name the address of an admin API", path.display());
+        }
+        Ok(config.clusters.iter().map(|entry| self.resolve(&path, entry)).collect())
+    }
+
+    fn resolve(&self, path: &Path, entry: &Entry) -> ClusterContext {
+        let access = self.access(path, entry).unwrap_or_else(|error| Access::Invalid(format!("{error:#}")));
+        ClusterContext { name: entry.name.clone(), access }
+    }
+
+    fn access(&self, path: &Path, entry: &Entry) -> anyhow::Result<Access> {
+        let (path, name) = (path.display(), &entry.name);
+        match (&entry.admin, &entry.context) {
+            (Some(admin), None) => {
+                let socket = admin.strip_prefix("unix://").with_context(|| {
+                    format!(
+                        "cluster {name} has the admin address {admin:?}: change it in {path} to unix:///path"
+                    )
+                })?;
+                Ok(Access::Socket(socket.into()))
+            }
+            (None, Some(context)) => {
+                match self.kubernetes(context).with_context(|| format!("cluster {name}"))? {
+                    Ok(found) => Ok(found.access),
+                    Err(known) => bail!(
+                        "cluster {name} has the context {context:?} in {path}, but the kubeconfig has: {}",
+                        list(known.iter())
+                    ),
+                }
+            }
+            _ => bail!("cluster {name} in {path} needs either `admin` or `context`"),
+        }
+    }
+
+    /// Finds a context of the kubeconfig, or returns the names of all.
+    fn kubernetes(&self, context: &str) -> anyhow::Result<Result<ClusterContext, Vec<String>>> {
+        let kubeconfig = self.kubeconfig()?;
+        if kubeconfig.contexts.iter().any(|found| found.name == context) {
+            let name = context.to_owned();
+            let kubeconfig = Box::new(single_context(kubeconfig, context));
+            let access = Access::Kubernetes { kubeconfig, context: name.clone() };
+            Ok(Ok(ClusterContext { name, access }))
+        } else {
+            Ok(Err(kubeconfig.contexts.iter().map(|found| found.name.clone()).collect()))
+        }
+    }
+
+    fn kubeconfig(&self) -> anyhow::Result<&Kubeconfig> {
+        if let Some(loaded) = self.loaded.get() {
+            return Ok(loaded);
+        }
+        let read = read_kubeconfig(self.kubeconfig.as_deref())?;
+        Ok(self.loaded.get_or_init(|| read))
+    }
+
+    /// Reads the configuration. `None` if there is none.
+    fn load(&self) -> anyhow::Result<(PathBuf, Option<Config>)> {
+        let (path, is_chosen) = match &self.config {
+            Some(path) => (path.clone(), true),
+            None => (default_path()?, false),
+        };
+        if !is_chosen && matches!(fs::exists(&path), Ok(false)) {
+            return Ok((path, None));
+        }
+        let config = read(&path)?;
+        Ok((path, Some(config)))
+    }
+
+    /// Whether a cluster belongs to `clusterctl demo up`.
+    pub(crate) fn is_demo(&self, context: &ClusterContext) -> bool {
+        let Access::Socket(path) = &context.access else { return false };
+        let demo = self.demo().ok().flatten().map(|(_, config)| config.clusters).unwrap_or_default();
+        let mut sockets = demo.iter().filter_map(|entry| entry.admin.as_ref()?.strip_prefix("unix://"));
+        sockets.any(|socket| Path::new(socket) == path)
+    }
+
+    /// The clusters of `clusterctl demo up`, if they run and the user has not chosen other files.
+    fn demo(&self) -> anyhow::Result<Option<(PathBuf, Config)>> {
+        if self.config.is_some() || self.kubeconfig.is_some() {
+            return Ok(None);
+        }
+        let path = landbridge_demo::running_clusters()?;
+        path.map(|path| read(&path).map(|config| (path, config))).transpose()
+    }
+}
+
+/// Returns the entries that a context needs.
+fn single_context(kubeconfig: &Kubeconfig, name: &str) -> Kubeconfig {
+    let contexts = kubeconfig.contexts.iter().filter(|found| found.name == name);
+    let contexts: Vec<_> = contexts.cloned().collect();
+    let context = contexts.first().and_then(|found| found.context.as_ref());
+    let (cluster, user) =
+        (context.map(|context| &context.cluster), context.and_then(|context| context.user.as_ref()));
+    let clusters = kubeconfig.clusters.iter().filter(|found| Some(&found.name) == cluster);
+    let users = kubeconfig.auth_infos.iter().filter(|found| Some(&found.name) == user);
+    Kubeconfig {
+        clusters: clusters.cloned().collect(),
+        auth_infos: users.cloned().collect(),
+        contexts,
+        ..Kubeconfig::default()
+    }
+}
+
+fn read(path: &Path) -> anyhow::Result<Config> {
+    let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    serde_saphyr::from_str(&text)
+        .map_err(|error| anyhow!("invalid configuration {}: {error}", path.display()))
+}
+
+fn local() -> ClusterContext {
+    ClusterContext { name: LOCAL.to_owned(), access: Access::Socket(LOCAL_SOCKET.into()) }
+}
+
+fn list<'a>(names: impl Iterator<Item = &'a String>) -> String {
+    let names: Vec<_> = names.map(String::as_str).collect();
+    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+}
+
+fn default_path() -> anyhow::Result<PathBuf> {
+    let config = env::var_os("XDG_CONFIG_HOME")
+        .map(PathBuf::from)
+        .or_else(|| env::var_os("HOME").map(|home| PathBuf::from(home).join(".config")))
+        .context("cannot find the configuration, because HOME is not set: use --config")?;
+    Ok(config.join("landbridge/clusterctl.yaml"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KUBECONFIG: &str = r#"{"apiVersion": "v1", "kind": "Config", "current-context": "paris",
+        "clusters": [], "users": [],
+        "contexts": [{"name": "paris", "context": {"cluster": "c", "user": "u"}},
+                     {"name": "rome", "context": {"cluster": "c", "user": "u"}}]}"#;
+
+    fn contexts(config: &str) -> (tempfile::TempDir, Contexts) {
+        let folder = tempfile::tempdir().unwrap();
+        let [file, kubeconfig] = ["clusterctl.yaml", "kubeconfig"].map(|name| folder.path().join(name));
+        fs::write(&file, config).unwrap();
+        fs::write(&kubeconfig, KUBECONFIG).unwrap();
+        (folder, Contexts { config: Some(file), kubeconfig: Some(kubeconfig), ..Contexts::default() })
+    }
+
+    #[test]
+    fn clusters_are_found_in_both_files() {
+        let config = "clusters: [{name: a, admin: 'unix:///a.sock'}, {name: b, context: rome}]";
+        let (_folder, contexts) = contexts(config);
+        for (name, access) in [
+            ("a", "unix:///a.sock"),
+            ("b", "the Kubernetes API of context rome"),
+            ("paris", "the Kubernetes API of context paris"),
+            ("unix:///x.sock", "unix:///x.sock"),
+        ] {
+            let found = contexts.find(name).unwrap();
+            assert_eq!((found.name.as_str(), found.access.to_string()), (name, access.to_owned()));
+        }
+        let all = contexts.find_all(&[]).unwrap();
+        assert_eq!(all.iter().map(|found| found.name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+    }
+
+    #[test]
+    fn an_unknown_cluster_is_refused_with_the_known_ones() {
+        let (_folder, contexts) =
+            contexts("clusters: [{name: a, admin: x}, {name: b}, {name: c, context: d}]");
+        let error = |name: &str| contexts.find(name).unwrap_err().to_string();
+        assert!(error("berlin").contains("has a, b, c, and the kubeconfig has the contexts paris, rome"));
+        // A wrong entry does not keep commands from the other clusters.
+        let all = contexts.find_all(&[]).unwrap();
+        let error = |name: &str| all.iter().find(|found| found.name == name).unwrap().access.to_string();
+        assert!(error("a").contains("unix:///path"));
+        assert!(error("b").contains("needs either `admin` or `context`"));
+        assert!(error("c").contains("but the kubeconfig has: paris, rome"));
+    }
+}

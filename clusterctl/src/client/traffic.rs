@@ -1,0 +1,103 @@
+//! Measured traffic of services: how many connections they get, and which clusters serve them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landbridge_agent_api::traffic::traffic_client::TrafficClient;
+use landbridge_agent_api::traffic::{Edge, WatchRequest, WatchResponse};
+use landbridge_agent_api::{OWN_NODES_ONLY, TrafficTotals};
+use landbridge_output::escaped;
+use serde::Serialize;
+use tokio::time::timeout;
+use tonic::Request;
+use tonic::metadata::MetadataValue;
+
+use crate::client::admin::Cluster;
+
+/// Nodes answer from memory. Without an answer, a command works without the traffic.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+/// Missing nodes that are named.
+const MAX_NAMES: usize = 5;
+
+/// The traffic of a service.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ServiceTraffic {
+    /// New connections by the cluster of their backend.
+    pub(crate) connections: BTreeMap<String, u64>,
+    /// Packets that were dropped, by reason.
+    pub(crate) drops: BTreeMap<String, u64>,
+    /// The edges of the service, for percentiles.
+    #[serde(skip)]
+    edges: Vec<Edge>,
+}
+
+/// Times from the first packet to the first response, in microseconds. 0 if none was measured.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Latency {
+    pub(crate) p50_micros: u32,
+    pub(crate) p99_micros: u32,
+}
+
+impl ServiceTraffic {
+    pub(crate) fn total(&self) -> u64 {
+        self.connections.values().sum()
+    }
+
+    pub(crate) fn latency(&self) -> Latency {
+        let mut totals = TrafficTotals::default();
+        for edge in &self.edges {
+            totals.add_edge(Edge { latencies: edge.latencies.clone(), ..Edge::default() });
+        }
+        let edge = totals.finish(1).edges.pop().unwrap_or_default();
+        Latency { p50_micros: edge.latency_p50_micros, p99_micros: edge.latency_p99_micros }
+    }
+}
+
+/// Returns the traffic by service.
+pub(crate) fn by_service(traffic: &WatchResponse) -> BTreeMap<String, ServiceTraffic> {
+    let mut services: BTreeMap<String, ServiceTraffic> = BTreeMap::new();
+    for edge in traffic.edges.iter().filter(|edge| !edge.service.is_empty()) {
+        let service = services.entry(edge.service.clone()).or_default();
+        if let Some(destination) = edge.destination.as_ref().filter(|_| edge.connections > 0) {
+            *service.connections.entry(destination.cluster.clone()).or_default() += edge.connections;
+        }
+        for drops in &edge.drops {
+            *service.drops.entry(drops.name.clone()).or_default() += drops.packets;
+        }
+        service.edges.push(edge.clone());
+    }
+    services
+}
+
+/// Returns the traffic of the last time, as far as the nodes of a cluster remember it.
+///
+/// `None` if the cluster does not know it within `longest`, or has an older version.
+pub(crate) async fn recent(
+    cluster: &Cluster,
+    duration: Duration,
+    own_only: bool,
+    longest: Duration,
+) -> Option<WatchResponse> {
+    let history_millis = duration.as_millis().try_into().unwrap_or(u32::MAX);
+    let mut request = Request::new(WatchRequest { history_millis, ..WatchRequest::default() });
+    if own_only {
+        request.metadata_mut().insert(OWN_NODES_ONLY, MetadataValue::from_static("true"));
+    }
+    let mut client = TrafficClient::new(cluster.channel.clone());
+    let first = async { client.watch(request).await.ok()?.into_inner().message().await.ok()? };
+    timeout(longest.min(TIMEOUT), first).await.ok()?
+}
+
+/// Names the nodes whose traffic is missing. `None` if there is none.
+pub(crate) fn missing(traffic: &WatchResponse) -> Option<String> {
+    let names = &traffic.missing_nodes;
+    let others = names.len().saturating_sub(MAX_NAMES);
+    let named = escaped(&names[..names.len() - others].join(", "));
+    match others {
+        _ if names.is_empty() => None,
+        0 => Some(named),
+        _ => Some(format!("{named} and {others} others")),
+    }
+}

@@ -1,0 +1,286 @@
+//! `clusterctl bpf`: lists the BPF maps of a node in plain terms.
+
+use std::process::ExitCode;
+
+use anyhow::bail;
+use clap::{Args, Subcommand};
+use landbridge_agent_api::maps::maps_client::MapsClient;
+use landbridge_agent_api::maps::{
+    Address, Backend, Connection, ListRequest, ListResponse, Map, PodPolicy, Rule, Service,
+};
+use landbridge_output::{Format, Listing, Tone, eprintln, escaped, print_paged};
+use serde_json::json;
+
+use crate::client::admin::Cluster;
+use crate::client::contexts::Contexts;
+use crate::commands::why::{Name, Target};
+use crate::runtime;
+use crate::terminal::completion::clusters;
+
+/// Show the BPF maps of a node: what its datapath does now
+///
+/// `why` explains a single connection. These commands show everything that a node knows.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Bpf {
+    #[command(subcommand)]
+    map: MapCommand,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # The backends that new connections from node a1 of cluster a can get
+  clusterctl bpf services list a/a1
+  clusterctl bpf services list a/a1 shop/cart
+
+  # The rules for a pod
+  clusterctl bpf policy list a/shop/db-1
+
+  # Who has an address?
+  clusterctl bpf ipcache list a/a1 10.2.1.7
+
+  # Connections of a pod
+  clusterctl bpf connections list a/shop/web-1";
+
+#[derive(Debug, Subcommand)]
+enum MapCommand {
+    /// Services and their backends
+    #[command(subcommand)]
+    Services(Action),
+    /// Rules that allow and deny traffic of pods
+    #[command(subcommand)]
+    Policy(Action),
+    /// Addresses, with their pods, identities and nodes
+    #[command(subcommand)]
+    Ipcache(Action),
+    /// Connections that policies have allowed
+    #[command(subcommand)]
+    Connections(Action),
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List the entries
+    List(List),
+}
+
+#[derive(Args, Debug)]
+struct List {
+    /// A node, or a pod: then only entries about the pod, on its node
+    #[arg(value_name = "CLUSTER/NODE|CLUSTER/NAMESPACE/POD", add = clusters())]
+    place: String,
+    /// Only entries about this IP address, CIDR, pod or service
+    #[arg(value_name = "ADDRESS|NAMESPACE/NAME")]
+    about: Option<String>,
+    /// Maximum number of entries, up to 10000
+    #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    limit: u32,
+    /// Output format
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
+    output: Format,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+impl Bpf {
+    pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
+        let (map, Action::List(list)) = match &self.map {
+            MapCommand::Services(action) => (Map::Services, action),
+            MapCommand::Policy(action) => (Map::Policy, action),
+            MapCommand::Ipcache(action) => (Map::Ipcache, action),
+            MapCommand::Connections(action) => (Map::Connections, action),
+        };
+        list.run(map)
+    }
+}
+
+impl List {
+    fn run(&self, map: Map) -> anyhow::Result<ExitCode> {
+        let is_cluster = |name: &str| self.contexts.find(name).is_ok();
+        let (context, node, pod) = match Target::parse(&self.place, is_cluster)?.name {
+            Name::Node { cluster, node } => (cluster, node, String::new()),
+            Name::Object { cluster: Some(cluster), name } => (cluster, String::new(), name),
+            _ => bail!("{}: use CLUSTER/NODE or CLUSTER/NAMESPACE/POD", self.place),
+        };
+        if !pod.is_empty() && self.about.is_some() {
+            bail!("name either a pod, or a node and what the entries are about");
+        }
+        let about = self.about.clone().unwrap_or_default();
+        let request = ListRequest { node, map: map.into(), pod, about, limit: self.limit };
+        let response = runtime()?.block_on(async {
+            let cluster = Cluster::open(self.contexts.find(&context)?).await?;
+            let mut maps = MapsClient::new(cluster.channel.clone()).max_decoding_message_size(usize::MAX);
+            let response = maps.list(request).await.map_err(|status| cluster.error(&status))?;
+            anyhow::Ok(response.into_inner())
+        })?;
+        let list = listing(map, &response)?;
+        let more = [("node", json!(response.node)), ("omitted", json!(response.omitted))];
+        print_paged(&list.render(self.output, &more)?)?;
+        if self.output.is_for_people() {
+            if list.is_empty() {
+                eprintln!("no entries found on node {}", escaped(&response.node));
+            }
+            if response.omitted > 0 {
+                eprintln!(
+                    "and {} more: use --limit, or name an address, a pod or a service",
+                    response.omitted
+                );
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn listing(map: Map, response: &ListResponse) -> anyhow::Result<Listing> {
+    match map {
+        Map::Services => services(&response.services),
+        Map::Policy => policies(&response.policies),
+        Map::Ipcache => addresses(&response.addresses),
+        Map::Connections => connections(&response.connections),
+    }
+}
+
+/// Backends that a row names.
+const MAX_BACKENDS: usize = 4;
+
+fn services(services: &[Service]) -> anyhow::Result<Listing> {
+    let mut list = Listing::new(
+        "ServiceMap",
+        &["SERVICE", "ADDRESS", "BACKENDS"],
+        &["CLIENTS", "SELECTION", "SESSION AFFINITY"],
+    );
+    for service in services {
+        let Service { name, address, port, protocol, external, backends, affinity_seconds, algorithm } =
+            service;
+        let address = match address.as_str() {
+            "" => format!("node port {port}/{protocol}"),
+            address if address.contains(':') => format!("[{address}]:{port}/{protocol}"),
+            address => format!("{address}:{port}/{protocol}"),
+        };
+        let cells = vec![
+            dash(name),
+            escaped(&address),
+            backend_cell(backends),
+            if *external { "outside of the mesh" } else { "pods and nodes" }.to_owned(),
+            escaped(algorithm),
+            if *affinity_seconds == 0 { "-".to_owned() } else { format!("{affinity_seconds} s") },
+        ];
+        list.push(escaped(&format!("{name} {address}")), service, cells)?;
+    }
+    Ok(list)
+}
+
+/// Such as `a/shop/cart-1:8080, b/shop/cart-1:8080`, with the weights unless they are equal.
+fn backend_cell(backends: &[Backend]) -> String {
+    let has_weights = backends.iter().any(|backend| backend.weight != backends[0].weight);
+    let sum: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
+    let text = |Backend { address, port, name, weight }: &Backend| {
+        let name = escaped(if name.is_empty() { address } else { name });
+        let share = u64::from(*weight) * 100 / sum.max(1);
+        if has_weights { format!("{name}:{port} {share} %") } else { format!("{name}:{port}") }
+    };
+    let mut texts: Vec<_> = backends.iter().take(MAX_BACKENDS).map(text).collect();
+    match backends.len() {
+        0 => return Tone::Bad.paint("none, connections are refused"),
+        len if len > MAX_BACKENDS => texts.push(format!("and {} more", len - MAX_BACKENDS)),
+        _ => {}
+    }
+    texts.join(", ")
+}
+
+fn policies(policies: &[PodPolicy]) -> anyhow::Result<Listing> {
+    let mut list = Listing::new(
+        "PolicyMap",
+        &["POD", "DIRECTION", "VERDICT", "OTHER SIDE", "PORTS"],
+        &["IDENTITY OR CLUSTER ID"],
+    );
+    for policy in policies {
+        let PodPolicy { pod, direction, enforced, rules, audit } = policy;
+        let row = |verdict: String, peer: &str, ports: &str, id: String| {
+            vec![escaped(pod), escaped(direction), verdict, escaped(peer), escaped(ports), id]
+        };
+        let verdict = |verdict: &str| {
+            if verdict == "deny" { Tone::Bad.paint("deny") } else { Tone::Good.paint(escaped(verdict)) }
+        };
+        let dash = || "-".to_owned();
+        let rest = match (enforced, audit) {
+            (false, _) => row(verdict("allow"), "everyone, because there is no policy", "all", dash()),
+            (true, false) => row(verdict("deny"), "everyone else", "all", dash()),
+            (true, true) => row("report".to_owned(), "everyone else (audit mode)", "all", dash()),
+        };
+        let rules = rules.iter().map(|rule| {
+            let Rule { verdict: found, peer, peer_id, ports } = rule;
+            row(verdict(found), peer, ports, if *peer_id == 0 { dash() } else { peer_id.to_string() })
+        });
+        let rows = rules.chain([rest]).collect();
+        list.push_rows(escaped(&format!("{pod} {direction}")), policy, rows)?;
+    }
+    Ok(list)
+}
+
+fn addresses(addresses: &[Address]) -> anyhow::Result<Listing> {
+    let columns = &["ADDRESS", "NAME", "IDENTITY", "THROUGH TUNNEL TO"];
+    let mut list = Listing::new("IpcacheMap", columns, &["LABELS"]);
+    for entry in addresses {
+        let Address { address, identity, labels, name, tunnel_endpoint } = entry;
+        let cells =
+            vec![escaped(address), dash(name), identity.to_string(), dash(tunnel_endpoint), dash(labels)];
+        list.push(escaped(address), entry, cells)?;
+    }
+    Ok(list)
+}
+
+fn connections(connections: &[Connection]) -> anyhow::Result<Listing> {
+    let mut list = Listing::new(
+        "ConnectionMap",
+        &["FROM", "TO", "PROTOCOL", "DIRECTION", "STATE", "EXPIRES IN"],
+        &["SOURCE", "DESTINATION"],
+    );
+    for connection in connections {
+        let Connection {
+            source, source_name, destination, destination_name, protocol, direction, state, ..
+        } = connection;
+        let cells = vec![
+            side(source, source_name),
+            side(destination, destination_name),
+            escaped(protocol),
+            escaped(direction),
+            escaped(state),
+            format!("{} s", connection.expires_seconds),
+            escaped(source),
+            escaped(destination),
+        ];
+        list.push(escaped(&format!("{source}-{destination}")), connection, cells)?;
+    }
+    Ok(list)
+}
+
+/// Replaces the address of a side by its name.
+fn side(address: &str, name: &str) -> String {
+    match address.rsplit_once(':') {
+        Some((_, port)) if !name.is_empty() => escaped(&format!("{name}:{port}")),
+        _ => escaped(address),
+    }
+}
+
+fn dash(text: &str) -> String {
+    if text.is_empty() { "-".to_owned() } else { escaped(text) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backends_have_shares_only_if_they_differ() {
+        let backend = |name: &str, weight| Backend {
+            address: "10.1.0.5".to_owned(),
+            port: 80,
+            name: name.to_owned(),
+            weight,
+        };
+        assert_eq!(backend_cell(&[backend("a/s/x", 1), backend("", 1)]), "a/s/x:80, 10.1.0.5:80");
+        assert_eq!(backend_cell(&[backend("x", 9), backend("y", 1)]), "x:80 90 %, y:80 10 %");
+        assert!(backend_cell(&vec![backend("x", 1); 9]).ends_with("and 5 more"));
+    }
+}

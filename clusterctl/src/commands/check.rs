@@ -1,0 +1,237 @@
+//! `clusterctl check` and `clusterctl explain`: coded checks, and what their failure means.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use anyhow::anyhow;
+use clap::Args;
+use landbridge_apiserver_api::checks::{self, Check, Part};
+use landbridge_output::{API_VERSION, Mark, Tone, escaped, print_line};
+use serde::Serialize;
+
+use crate::commands::services::list::services_without_backends;
+use crate::terminal::completion::checks as check_codes;
+use crate::terminal::reading::{Answers, Reading, SUMMARY, Shown};
+
+/// Check clusters, and print hints for what fails
+///
+/// Each check has a code. `clusterctl explain CODE` says what a failure means and what to do.
+#[derive(Args, Debug)]
+#[command(name = "check", after_help = EXAMPLES)]
+pub(crate) struct CheckArgs {
+    #[command(flatten)]
+    reading: Reading,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl check
+  clusterctl check a -o json | jq -r '.checks[] | select(.problems != []).code'
+
+Exit codes:
+  0  all checks passed
+  1  no cluster responded
+  3  a check failed
+  5  some clusters did not respond";
+
+/// The document for programs.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Report {
+    api_version: &'static str,
+    kind: &'static str,
+    checks: Vec<Outcome>,
+}
+
+/// The result of a check in all clusters.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Outcome {
+    code: String,
+    part: String,
+    /// The healthy state.
+    description: String,
+    /// Empty if the check has passed.
+    problems: Vec<Problem>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Problem {
+    /// Empty for a problem of several clusters.
+    cluster: String,
+    message: String,
+}
+
+impl Outcome {
+    /// Whether this check decides the exit code. A service may have no backends on purpose.
+    fn has_failed(&self) -> bool {
+        !self.problems.is_empty() && self.code != checks::BACKENDS.code
+    }
+}
+
+impl CheckArgs {
+    pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
+        self.reading.run(SUMMARY, |answers| {
+            let outcomes = outcomes(answers);
+            let has_problems = outcomes.iter().any(Outcome::has_failed);
+            let text = if self.reading.output.is_for_people() {
+                text(&outcomes)
+            } else {
+                let report = Report { api_version: API_VERSION, kind: "CheckReport", checks: outcomes };
+                let names = || {
+                    let failed = report.checks.iter().filter(|outcome| outcome.has_failed());
+                    failed.map(|outcome| outcome.code.as_str()).collect::<Vec<_>>().join("\n")
+                };
+                self.reading.output.document(&report)?.unwrap_or_else(names)
+            };
+            Ok(Shown { text, has_problems })
+        })
+    }
+}
+
+/// Returns the results for people.
+pub(crate) fn report_text(answers: &Answers) -> String {
+    text(&outcomes(answers))
+}
+
+/// Returns the result of each check, sorted by code.
+fn outcomes(answers: &Answers) -> Vec<Outcome> {
+    let mut problems: BTreeMap<String, Vec<Problem>> = BTreeMap::new();
+    let mut add = |code: &str, cluster: &str, message: String| {
+        let problem = Problem { cluster: cluster.to_owned(), message };
+        problems.entry(code.to_owned()).or_default().push(problem);
+    };
+    for cluster in &answers.clusters {
+        for (code, message) in cluster.problem_codes.iter().zip(&cluster.problems) {
+            add(code, &cluster.cluster, message.clone());
+        }
+    }
+    for unreachable in &answers.unreachable {
+        add(checks::RESPONSE.code, "", unreachable.reason.clone());
+    }
+    for (cluster, peer) in one_way_connections(answers) {
+        let message =
+            format!("{peer} does not have {cluster} as its peer; run clusterctl connect {cluster} {peer}");
+        add(checks::CONNECTED.code, cluster, message);
+    }
+    for service in services_without_backends(answers) {
+        add(checks::BACKENDS.code, "", format!("service {service} has no healthy backend"));
+    }
+    // `policy lint` checks policies.
+    let of_clusters = checks::ALL.iter().filter(|check| check.part != Part::Policies);
+    let known = of_clusters.map(|check| Outcome {
+        code: check.code.to_owned(),
+        part: check.part.to_string(),
+        description: check.healthy.to_owned(),
+        problems: problems.remove(check.code).unwrap_or_default(),
+    });
+    let mut outcomes: Vec<Outcome> = known.collect();
+    // Codes of a newer apiserver.
+    outcomes.extend(problems.into_iter().map(|(code, problems)| Outcome {
+        code,
+        part: "Other".to_owned(),
+        description: "upgrade clusterctl to see what this check means".to_owned(),
+        problems,
+    }));
+    outcomes
+}
+
+/// Returns pairs of a cluster and a peer that does not know it.
+fn one_way_connections(answers: &Answers) -> Vec<(&str, &str)> {
+    let has_peer = |cluster: &str, peer: &str| {
+        let found = answers.clusters.iter().find(|other| other.cluster == cluster);
+        found.is_none_or(|found| found.peers.iter().any(|other| other.name == peer))
+    };
+    let pairs = answers
+        .clusters
+        .iter()
+        .flat_map(|cluster| cluster.peers.iter().map(|peer| (cluster.cluster.as_str(), peer.name.as_str())));
+    pairs.filter(|(cluster, peer)| !has_peer(peer, cluster)).collect()
+}
+
+fn text(outcomes: &[Outcome]) -> String {
+    let (mut lines, mut part) = (Vec::new(), "");
+    for outcome in outcomes {
+        if outcome.part != part {
+            part = &outcome.part;
+            lines.push(part.to_owned());
+        }
+        let (code, description) = (escaped(&outcome.code), &outcome.description);
+        if outcome.problems.is_empty() {
+            lines.push(format!("  {} {code} {description}", Mark::Good));
+            continue;
+        }
+        let (mark, tone) =
+            if outcome.has_failed() { (Mark::Bad, Tone::Bad) } else { (Mark::Warning, Tone::Warning) };
+        lines.push(format!("  {mark} {code} {}", tone.paint(description)));
+        for Problem { cluster, message } in &outcome.problems {
+            let cluster = if cluster.is_empty() { String::new() } else { format!("cluster {cluster}: ") };
+            lines.push(format!("      {}", escaped(&format!("{cluster}{message}"))));
+        }
+        lines.push(format!("      {}", Tone::Command.paint(format!("clusterctl explain {code}"))));
+    }
+    lines.push(match outcomes.iter().filter(|outcome| outcome.has_failed()).count() {
+        0 => format!("\n{} all {} checks passed", Mark::Good, outcomes.len()),
+        failed => format!("\n{} {failed} of {} checks failed", Mark::Bad, outcomes.len()),
+    });
+    lines.join("\n")
+}
+
+/// Explain a check: what a failure means and what to do
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  clusterctl explain M0302\n  clusterctl explain        # lists all codes"
+)]
+pub(crate) struct Explain {
+    /// Code of the check [default: lists all]
+    #[arg(value_name = "CODE", add = check_codes())]
+    code: Option<String>,
+}
+
+impl Explain {
+    pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
+        match &self.code {
+            None => checks::ALL.iter().try_for_each(|check| print_line(title(check)))?,
+            Some(code) => {
+                let unknown = || {
+                    anyhow!("there is no check {code:?}: `clusterctl explain` lists the codes of all checks")
+                };
+                let check = checks::find(code).ok_or_else(unknown)?;
+                print_line(format_args!("{}\n\n{}", title(check), check.explanation))?;
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn title(check: &Check) -> String {
+    format!("{}  {}: {}", check.code, check.part, check.healthy)
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_apiserver_api::v1::{GetStatusResponse, PeerStatus};
+
+    use super::*;
+
+    #[test]
+    fn failed_checks_have_their_problems() {
+        let peer = PeerStatus { name: "b".to_owned(), ..PeerStatus::default() };
+        let cluster = |name: &str, peers| GetStatusResponse {
+            cluster: name.to_owned(),
+            peers,
+            problems: vec!["x".to_owned()],
+            problem_codes: vec!["M9999".to_owned()],
+            ..GetStatusResponse::default()
+        };
+        let clusters = vec![cluster("a", vec![peer]), cluster("b", vec![])];
+        let outcomes = outcomes(&Answers { clusters, ..Answers::default() });
+        let failed: Vec<_> = outcomes.iter().filter(|outcome| !outcome.problems.is_empty()).collect();
+        assert_eq!(
+            failed.iter().map(|outcome| outcome.code.as_str()).collect::<Vec<_>>(),
+            ["M0502", "M9999"]
+        );
+        assert!(text(&outcomes).contains("clusterctl connect a b"));
+    }
+}

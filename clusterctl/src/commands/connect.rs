@@ -1,0 +1,381 @@
+//! `clusterctl connect`: connects two clusters, or leaves both unchanged.
+//!
+//! ```text
+//! describe both ─► preflight ─► certificates ─► add peers ─► verify ─► confirm
+//!                  no changes   └─── on any failure: undo ────────┘
+//! ```
+//!
+//! A cluster removes a peer that is not confirmed in time. So nothing remains if this command is killed, with
+//! one exception: if that happens between the two confirmations, only one cluster has the other as its peer.
+//! The next preflight reports this. A connection that another user confirmed meanwhile is not undone.
+
+mod api;
+mod preflight;
+mod verify;
+
+use std::fmt;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context as _, anyhow, bail};
+use clap::Args;
+use landbridge_apiserver_api::v1::{
+    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest,
+    GetStatusResponse, RemovePeerRequest, RequestCertificateRequest, SignCertificateRequest,
+};
+use landbridge_output::{Mark, eprintln, escaped, print_line};
+use tokio::time::{Instant as Deadline, sleep};
+
+use self::api::{Api, Invited};
+use crate::client::admin::Cluster;
+use crate::client::contexts::{ClusterContext, Contexts};
+use crate::runtime;
+use crate::terminal::completion::clusters;
+
+/// Time between two looks at the state of both clusters.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Added to the timeout for the steps before and after the verification.
+const CONFIRM_MARGIN: Duration = Duration::from_mins(1);
+/// With the margin it stays below one hour, the longest time for which clusters keep an unconfirmed peer.
+const MAX_TIMEOUT: Duration = Duration::from_mins(30);
+
+/// Connect two clusters
+///
+/// The clusters exchange certificates and read each other's records. The command succeeds once all nodes have
+/// the records of the other cluster and packets have passed between all nodes. It lists nodes that are down,
+/// and leaves them out. If a step fails, both clusters are left unchanged. Nothing restarts.
+///
+/// For clusters that are connected already, it renews the certificates, the addresses of the stores and the pod CIDRs.
+///
+/// A cluster on Kubernetes has the name of its context in the kubeconfig.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Connect {
+    /// First cluster: a context of the kubeconfig, a name in the configuration, or the address of an admin API
+    #[arg(value_name = "CLUSTER", add = clusters())]
+    near: String,
+    /// Second cluster
+    #[arg(value_name = "PEER", add = clusters())]
+    far: String,
+    /// Undo all steps if the nodes are not connected after this time, at most 30m
+    #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = parse_timeout)]
+    timeout: humantime::Duration,
+    /// Whether each cluster may read the flows of the other, for `clusterctl observe` and Hubble [default: unchanged, at
+    /// first false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    share_flows: Option<bool>,
+    /// Check that the clusters can be connected, without changes
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # Check names, IDs and address ranges, without changes
+  clusterctl connect a b --dry-run
+
+  # Connect a cluster that is not in the configuration
+  clusterctl connect a unix:///run/landbridge/b.sock";
+
+impl Connect {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
+        let (near, far) = (self.contexts.find(&self.near)?, self.contexts.find(&self.far)?);
+        runtime()?.block_on(async {
+            // Both have to respond before either is changed.
+            let (near, far) = tokio::try_join!(Cluster::open(near), Cluster::open(far))?;
+            let (near, far) =
+                (Side::describe(Api::Admin(near.into())), Side::describe(Api::Admin(far.into())));
+            let (near, far) = tokio::try_join!(near, far)?;
+            let Self { share_flows, dry_run, .. } = self;
+            connect(near, far, Options { timeout: *self.timeout, share_flows, dry_run }).await
+        })
+    }
+}
+
+/// Settings of `clusterctl join`.
+pub(crate) struct JoinOptions {
+    pub(crate) timeout: Duration,
+    pub(crate) dry_run: bool,
+}
+
+/// Connects a cluster to the one that has created an invite.
+pub(crate) async fn join(
+    context: ClusterContext,
+    token: &str,
+    JoinOptions { timeout, dry_run }: JoinOptions,
+) -> anyhow::Result<()> {
+    let own = Cluster::open(context).await?;
+    let near = Side::describe(Api::Admin(own.clone().into())).await?;
+    let inviting = Invited::new(&own, &near.description.name, token)?;
+    let far = Side::describe(Api::Invited(Box::new(inviting))).await?;
+    // The inviting cluster chooses its name. With that of a peer, it would get a certificate with the rights of the peer.
+    if near.description.peers.contains(&far.description.name) {
+        bail!(
+            "cluster {near} has the peer {far} already, and an invite cannot change it: use `clusterctl disconnect` first"
+        );
+    }
+    // The invite ends with the confirmation of the other cluster, which comes last.
+    connect(near, far, Options { timeout, share_flows: None, dry_run }).await
+}
+
+pub(crate) fn parse_timeout(text: &str) -> Result<humantime::Duration, String> {
+    let timeout: humantime::Duration = text.parse().map_err(|error| format!("{error}"))?;
+    if *timeout <= MAX_TIMEOUT {
+        Ok(timeout)
+    } else {
+        Err(format!("the maximum is {}", humantime::format_duration(MAX_TIMEOUT)))
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Options {
+    timeout: Duration,
+    share_flows: Option<bool>,
+    dry_run: bool,
+}
+
+/// One of the two clusters.
+struct Side {
+    api: Api,
+    description: DescribeClusterResponse,
+    /// How far the cluster's clock is ahead of this machine's.
+    clock_ahead_micros: i64,
+    /// Set before the confirmation is sent. If that call fails, the cluster may have confirmed or not.
+    confirming: bool,
+}
+
+impl fmt::Display for Side {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&escaped(&self.description.name))
+    }
+}
+
+async fn connect(mut near: Side, mut far: Side, options: Options) -> anyhow::Result<()> {
+    let start = Instant::now();
+    print_line("Preflight")?;
+    let is_connected = preflight::check(&near.description, &far.description)?;
+    near.add_peer(&far.description, String::new(), None).await?;
+    far.add_peer(&near.description, String::new(), None).await?;
+    let (a, b) = (&near.description, &far.description);
+    print_success(format_args!(
+        "clusters {near} (ID {}) and {far} (ID {}), in a mesh of up to {} clusters",
+        a.id, b.id, a.max_clusters
+    ))?;
+    print_success(format_args!(
+        "pod CIDRs do not overlap: {} and {}",
+        a.pod_cidrs.join(", "),
+        b.pod_cidrs.join(", ")
+    ))?;
+    let skew = near.clock_ahead_micros.abs_diff(far.clock_ahead_micros);
+    print_success(format_args!("clocks differ by {}", millis(skew)))?;
+    if options.dry_run {
+        return print_line(format_args!("clusters {near} and {far} can be connected; nothing was changed"));
+    }
+
+    let outcome = tokio::select! {
+        outcome = change_both(&mut near, &mut far, options, is_connected) => outcome,
+        signal = tokio::signal::ctrl_c() => Err(signal.map_or_else(Into::into, |()| anyhow!("interrupted"))),
+    };
+    if let Err(error) = outcome {
+        if is_connected {
+            return Err(error.context("the clusters stay connected, but not everything was renewed"));
+        }
+        undo(&mut near, &mut far).await;
+        return Err(error);
+    }
+    print_line(format_args!("connected {near} and {far} in {:.1} s", start.elapsed().as_secs_f64()))
+}
+
+/// All steps that change something. If one fails, the caller undoes them.
+async fn change_both(
+    near: &mut Side,
+    far: &mut Side,
+    Options { timeout, share_flows, .. }: Options,
+    is_connected: bool,
+) -> anyhow::Result<()> {
+    print_line("Certificates")?;
+    let for_near = near.certificate_from(far).await?;
+    let for_far = far.certificate_from(near).await?;
+    print_success(format_args!(
+        "{near} and {far} signed certificates for each other; private keys stay in their cluster"
+    ))?;
+
+    if !is_connected {
+        wait_until_old_reports_are_gone(near, far, Deadline::now() + timeout).await?;
+    }
+    print_line("Peers")?;
+    let confirm_within = timeout + CONFIRM_MARGIN;
+    let (a, b) = (near.description.clone(), far.description.clone());
+    let revision_near = near.add_peer(&b, for_near, Some(confirm_within)).await?;
+    let revision_far = far.add_peer(&a, for_far, Some(confirm_within)).await?;
+    print_success(format_args!(
+        "{near} has the peer {far} (revision {revision_near}), {far} has the peer {near} (revision {revision_far})"
+    ))?;
+
+    print_line("Verify")?;
+    let proof = wait_until_verified(near, far, Deadline::now() + timeout).await?;
+    print_success(format_args!("all nodes have the records of the other cluster: {}", proof.records))?;
+    print_success(format_args!("all {} paths between nodes work: {}", proof.paths, proof.round_trips))?;
+    if !proof.missing_nodes.is_empty() {
+        let nodes = escaped(&proof.missing_nodes.join(", "));
+        print_line(format_args!("  - left out, because their agents do not report: {nodes}"))?;
+    }
+    near.confirm(&b.name, share_flows).await?;
+    far.confirm(&a.name, share_flows).await
+}
+
+/// Waits until no node reports an earlier connection of the two clusters, which would look like this one.
+async fn wait_until_old_reports_are_gone(near: &Side, far: &Side, deadline: Deadline) -> anyhow::Result<()> {
+    loop {
+        let (at_near, at_far) = tokio::try_join!(near.status(), far.status())?;
+        let nodes = verify::nodes_with_old_reports([&at_near, &at_far]);
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        if Deadline::now() >= deadline {
+            bail!(
+                "nodes still report an earlier connection of {near} and {far}: {}; read the logs of their agents, then run \
+                 `clusterctl connect` again",
+                nodes.join(", ")
+            );
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn wait_until_verified(
+    near: &mut Side,
+    far: &mut Side,
+    deadline: Deadline,
+) -> anyhow::Result<verify::Proof> {
+    loop {
+        let verified = match tokio::try_join!(near.status(), far.status()) {
+            Ok((at_near, at_far)) => verify::verify([&at_near, &at_far]),
+            // One slow response is no reason to undo everything.
+            Err(error) => Err(vec![format!("{error:#}")]),
+        };
+        let missing = match verified {
+            Ok(proof) => return Ok(proof),
+            Err(missing) => missing,
+        };
+        if Deadline::now() >= deadline {
+            bail!(
+                "timed out connecting {near} and {far}: {}; see `clusterctl status` and the logs of both apiservers",
+                missing.join("; ")
+            );
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Removes the new peers. A cluster that does not respond now removes its peer later, because it is not
+/// confirmed.
+async fn undo(near: &mut Side, far: &mut Side) {
+    let names = (near.description.name.clone(), far.description.name.clone());
+    for (side, peer) in [(near, names.1), (far, names.0)] {
+        let shown = escaped(&peer);
+        match side.undo_add_peer(&peer).await {
+            Ok(true) => eprintln!("cluster {side} is unchanged"),
+            Ok(false) => {
+                eprintln!("cluster {side} keeps its peer {shown}, which another user connected meanwhile");
+            }
+            Err(error) if side.confirming => eprintln!(
+                "cluster {side} does not respond and may keep its peer {shown}: run `clusterctl disconnect` for both \
+                 clusters when it responds again ({error:#})"
+            ),
+            Err(error) => {
+                eprintln!(
+                    "cluster {side} does not respond, and will remove its peer {shown} later ({error:#})"
+                );
+            }
+        }
+    }
+}
+
+impl Side {
+    async fn describe(api: Api) -> anyhow::Result<Self> {
+        // The first call through the Kubernetes API is slow, which would look like a difference of clocks.
+        let first = api.describe_cluster(DescribeClusterRequest {}).await;
+        first.map_err(|status| api.error(&status))?;
+        let sent = now_micros();
+        let response = api.describe_cluster(DescribeClusterRequest {}).await;
+        let description = response.map_err(|status| api.error(&status))?;
+        // The cluster read its clock about halfway through the call.
+        let now = i64::midpoint(sent, now_micros());
+        Ok(Self {
+            api,
+            clock_ahead_micros: description.clock_micros.saturating_sub(now),
+            description,
+            confirming: false,
+        })
+    }
+
+    /// Creates a key in this cluster, and lets the other one sign the certificate.
+    async fn certificate_from(&mut self, signer: &mut Self) -> anyhow::Result<String> {
+        let request = RequestCertificateRequest { peer: signer.description.name.clone() };
+        let request = self.api.request_certificate(request).await;
+        let certificate_request = request.map_err(|status| self.api.error(&status))?;
+        let request = SignCertificateRequest {
+            peer: self.description.name.clone(),
+            certificate_request: certificate_request.certificate_request,
+        };
+        let signed = signer.api.sign_certificate(request).await;
+        Ok(signed.map_err(|status| signer.api.error(&status))?.certificate)
+    }
+
+    /// Adds a peer. Without `confirm_within`, only checks that this is possible.
+    async fn add_peer(
+        &mut self,
+        peer: &DescribeClusterResponse,
+        certificate: String,
+        confirm_within: Option<Duration>,
+    ) -> anyhow::Result<i64> {
+        let seconds = confirm_within.unwrap_or_default().as_secs();
+        let request = AddPeerRequest {
+            peer: Some(peer.clone()),
+            certificate,
+            confirm_within_seconds: seconds.try_into().context("the timeout is too long")?,
+            dry_run: confirm_within.is_none(),
+        };
+        let added = self.api.add_peer(request).await;
+        Ok(added.map_err(|status| self.api.error(&status))?.revision)
+    }
+
+    async fn status(&self) -> anyhow::Result<GetStatusResponse> {
+        let status = self.api.get_status(GetStatusRequest::default()).await;
+        status.map_err(|status| self.api.error(&status))
+    }
+
+    async fn confirm(&mut self, peer: &str, allow_flows: Option<bool>) -> anyhow::Result<()> {
+        self.confirming = true;
+        let request = ConfirmPeerRequest { peer: peer.to_owned(), allow_flows };
+        let confirmed = self.api.confirm_peer(request).await;
+        confirmed.map(drop).map_err(|status| self.api.error(&status))
+    }
+
+    /// Removes `peer`. Returns false and changes nothing if another user has connected it.
+    async fn undo_add_peer(&mut self, peer: &str) -> anyhow::Result<bool> {
+        let is_confirmed =
+            self.status().await?.peers.iter().any(|known| known.name == peer && known.confirmed);
+        if is_confirmed && !self.confirming {
+            return Ok(false);
+        }
+        let removed = self.api.remove_peer(RemovePeerRequest { peer: peer.to_owned() }).await;
+        removed.map(|_| true).map_err(|status| self.api.error(&status))
+    }
+}
+
+fn print_success(text: fmt::Arguments<'_>) -> anyhow::Result<()> {
+    print_line(format_args!("  {} {}", Mark::Good, escaped(&text.to_string())))
+}
+
+fn millis(micros: u64) -> String {
+    format!("{}.{} ms", micros / 1_000, micros % 1_000 / 100)
+}
+
+/// Microseconds since 1970, by this machine's clock.
+fn now_micros() -> i64 {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(now.as_micros()).unwrap_or(i64::MAX)
+}

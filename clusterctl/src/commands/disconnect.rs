@@ -1,0 +1,113 @@
+//! `clusterctl disconnect`: ends the connection of two clusters.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use landbridge_apiserver_api::v1::{DescribeClusterRequest, RemovePeerRequest};
+use landbridge_output::{Mark, eprintln, escaped, print_line};
+
+use crate::client::admin::Cluster;
+use crate::client::contexts::{ClusterContext, Contexts};
+use crate::terminal::completion::clusters;
+use crate::{PARTIAL, runtime};
+
+/// Disconnect two clusters
+///
+/// Each cluster removes the other one and its records. If one cluster is down or no longer exists, the other
+/// one still removes it. Run the command again when the cluster is back.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Disconnect {
+    /// First cluster: a context of the kubeconfig, a name in the configuration, or the address of an admin API
+    #[arg(value_name = "CLUSTER", add = clusters())]
+    near: String,
+    /// Second cluster
+    #[arg(value_name = "PEER", add = clusters())]
+    far: String,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl disconnect a b
+
+Exit codes:
+  0  both clusters are disconnected
+  1  failure
+  5  only one cluster responded and removed the other one";
+
+impl Disconnect {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        // One of them may be unknown, because it no longer exists.
+        let (near, far) = match (self.contexts.find(&self.near), self.contexts.find(&self.far)) {
+            (Err(error), Err(_)) => return Err(error),
+            found => found,
+        };
+        runtime()?.block_on(async {
+            let (near, far) =
+                tokio::join!(with_name(open(near), &self.near), with_name(open(far), &self.far));
+            let (near_is_up, far_is_up) = (near.0.is_ok(), far.0.is_ok());
+            let near_done = remove_peer(near.0, &far.1, far_is_up).await?;
+            let far_done = remove_peer(far.0, &near.1, near_is_up).await?;
+            match (near_done, far_done) {
+                (true, true) => Ok(ExitCode::SUCCESS),
+                (false, false) => Ok(ExitCode::FAILURE),
+                _ => Ok(ExitCode::from(PARTIAL)),
+            }
+        })
+    }
+}
+
+async fn open(context: anyhow::Result<ClusterContext>) -> anyhow::Result<Cluster> {
+    Cluster::open(context?).await
+}
+
+/// Returns the cluster and its own name. The name of a cluster that is down is `fallback`.
+async fn with_name(
+    opening: impl Future<Output = anyhow::Result<Cluster>>,
+    fallback: &str,
+) -> (anyhow::Result<Cluster>, String) {
+    let mut cluster = match opening.await {
+        Ok(cluster) => cluster,
+        Err(error) => return (Err(error), fallback.to_owned()),
+    };
+    let description = cluster.api.describe_cluster(DescribeClusterRequest {}).await;
+    match description {
+        Ok(description) => (Ok(cluster), description.into_inner().name),
+        Err(status) => (Err(cluster.error(&status)), fallback.to_owned()),
+    }
+}
+
+/// Removes `peer` from a cluster. Returns false and prints the reason if that failed.
+///
+/// If the peer is down, its name comes from the command line and may be wrong.
+async fn remove_peer(cluster: anyhow::Result<Cluster>, peer: &str, peer_is_up: bool) -> anyhow::Result<bool> {
+    let mut cluster = match cluster {
+        Ok(cluster) => cluster,
+        Err(error) => {
+            eprintln!("{} {error:#}", Mark::Bad);
+            return Ok(false);
+        }
+    };
+    match cluster.api.remove_peer(RemovePeerRequest { peer: peer.to_owned() }).await {
+        Ok(response) => {
+            let (removed, peer) = (response.into_inner().removed, escaped(peer));
+            if !removed && !peer_is_up {
+                eprintln!(
+                    "{} cluster {cluster} has no peer {peer}, and {peer} does not respond to tell its own name: find the \
+                     name with `clusterctl status {cluster}`, and use it in the configuration",
+                    Mark::Bad
+                );
+                return Ok(false);
+            }
+            let outcome = if removed { "removed its peer" } else { "had no peer" };
+            print_line(format_args!("{} cluster {cluster} {outcome} {peer}", Mark::Good))?;
+            Ok(true)
+        }
+        Err(status) => {
+            eprintln!("{} {:#}", Mark::Bad, cluster.error(&status));
+            Ok(false)
+        }
+    }
+}

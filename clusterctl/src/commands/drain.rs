@@ -1,0 +1,420 @@
+//! `clusterctl drain` and `clusterctl undrain`: take a part of the mesh out of service, and return it.
+
+mod progress;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{anyhow, bail, ensure};
+use clap::Args;
+use futures_util::future::{join_all, try_join_all};
+use landbridge_apiserver_api::v1::{DrainRequest, DrainResponse, DrainStatus};
+use landbridge_output::{Mark, eprintln, escaped, print_line};
+use tonic::Code;
+
+use crate::client::contexts::Contexts;
+use crate::client::mesh::{Member, Mesh};
+use crate::terminal::completion::{clusters, services};
+use crate::{PARTIAL, REFUSED, runtime};
+
+/// Take a cluster, a node or a service out of service
+///
+/// New connections go to the backends of other clusters and nodes. Open connections and pods stay. This lasts until
+/// `undrain`, also after restarts.
+///
+/// If a service has healthy backends only there, the command refuses. With --force, the services that it names
+/// refuse new connections until they have other backends.
+#[derive(Args, Debug)]
+#[command(after_help = DRAIN_EXAMPLES)]
+pub(crate) struct Drain {
+    #[command(flatten)]
+    target: Target,
+    /// Move new connections gradually, over this time [default: at once]
+    #[arg(long, value_name = "DURATION")]
+    over: Option<humantime::Duration>,
+    /// Wait until there are no new connections, and print the progress. Ctrl-C ends the command, not the drain
+    #[arg(long, conflicts_with = "dry_run")]
+    wait: bool,
+    /// Also remove the last healthy backends of services. These services then refuse new connections
+    #[arg(long)]
+    force: bool,
+    /// Only check whether services would lose their last healthy backends
+    #[arg(long)]
+    dry_run: bool,
+}
+
+const DRAIN_EXAMPLES: &str = "\
+Examples:
+  # Take cluster b out of service within 5 minutes, for example before an upgrade
+  clusterctl drain b --over 5m --wait
+  clusterctl undrain b
+
+  # One node of it, or one service
+  clusterctl drain b/node1
+  clusterctl drain b --service shop/cart
+
+  # Cluster b is down: keep the clients of cluster a away from it, also when it returns
+  clusterctl drain b --from a
+
+Exit codes:
+  0  success
+  1  failure
+  5  with --from: some of the clusters are unchanged
+  6  refused, because services have no healthy backend elsewhere";
+
+/// Send new connections to a drained cluster, node or service again
+#[derive(Args, Debug)]
+#[command(after_help = UNDRAIN_EXAMPLES)]
+pub(crate) struct Undrain {
+    #[command(flatten)]
+    target: Target,
+    /// Return gradually, over this time [default: at once]
+    #[arg(long, value_name = "DURATION")]
+    over: Option<humantime::Duration>,
+    /// Only print what would change
+    #[arg(long)]
+    dry_run: bool,
+}
+
+const UNDRAIN_EXAMPLES: &str = "\
+Examples:
+  # Return cluster b to service, gently, because its caches are empty
+  clusterctl undrain b --over 10m
+
+Exit codes:
+  0  success
+  1  failure, or it stays drained
+  5  some clusters did not respond";
+
+/// What the commands change.
+#[derive(Args, Clone, Debug)]
+struct Target {
+    /// A cluster, or one of its nodes
+    #[arg(value_name = "CLUSTER[/NODE]", add = clusters())]
+    name: String,
+    /// Only this service in the cluster
+    #[arg(long, value_name = "NAMESPACE/NAME", add = services())]
+    service: Option<String>,
+    /// Only for clients in these clusters, separated by commas. This works also if CLUSTER is down [default: all clusters]
+    #[arg(long, value_name = "CLUSTERS", value_delimiter = ',')]
+    from: Vec<String>,
+    /// Longest wait for the connection to a cluster. It does not limit --wait
+    #[arg(long, default_value = "10s", value_name = "DURATION")]
+    timeout: humantime::Duration,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+impl Drain {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let part = self.target.part()?;
+        runtime()?.block_on(async {
+            let (members, peer) = if self.target.from.is_empty() {
+                (vec![self.target.owner(&part).await?], String::new())
+            } else {
+                let (mut mesh, peer) = self.target.clients(&part).await?;
+                if let Some(error) = mesh.unreachable.pop() {
+                    return Err(error.context("nothing has changed"));
+                }
+                (mesh.members, peer)
+            };
+            let (force, over_millis) = (self.force, millis(self.over));
+            let request = DrainRequest { peer, force, over_millis, ..part.request() };
+            if !self.check(&part, &members, &request).await? {
+                return Ok(ExitCode::from(REFUSED));
+            }
+            if self.dry_run {
+                return Ok(ExitCode::SUCCESS);
+            }
+            self.drain(&part, &members, &request).await
+        })
+    }
+
+    /// Asks all clusters before any of them changes. Returns whether the drain may begin.
+    async fn check(&self, part: &Part, members: &[Member], request: &DrainRequest) -> anyhow::Result<bool> {
+        let request = DrainRequest { dry_run: true, ..request.clone() };
+        let responses = try_join_all(members.iter().map(|member| call(member, request.clone()))).await?;
+        let last: BTreeSet<_> = responses.iter().flat_map(|response| &response.last_backends).collect();
+        let services = last.iter().map(|name| escaped(name)).collect::<Vec<_>>().join(", ");
+        if last.is_empty() {
+            if self.dry_run {
+                print_line(format_args!(
+                    "{} {part} can be drained: services have other backends",
+                    Mark::Good
+                ))?;
+            }
+        } else if self.force {
+            eprintln!(
+                "{} {part} has the last healthy backends of {services}: --force removes them, too",
+                Mark::Warning
+            );
+        } else {
+            eprintln!(
+                "{} nothing has changed: {part} has the last healthy backends of {services}; start others elsewhere, or use --force",
+                Mark::Bad
+            );
+        }
+        Ok(last.is_empty() || self.force)
+    }
+
+    async fn drain(
+        &self,
+        part: &Part,
+        members: &[Member],
+        request: &DrainRequest,
+    ) -> anyhow::Result<ExitCode> {
+        let responses = join_all(members.iter().map(|member| call(member, request.clone()))).await;
+        let (mut done, mut gradual) = (0, Vec::new());
+        for (member, response) in members.iter().zip(responses) {
+            let from = if request.peer.is_empty() {
+                String::new()
+            } else {
+                format!(" from cluster {}", escaped(&member.name))
+            };
+            let response = match response {
+                Ok(response) if self.force || response.last_backends.is_empty() => response,
+                failed => {
+                    let error =
+                        failed.err().unwrap_or_else(|| anyhow!("a service has just lost its other backends"));
+                    eprintln!("{} {part} is not drained{from}: {error:#}", Mark::Bad);
+                    continue;
+                }
+            };
+            done += 1;
+            let again = if response.changed { "" } else { ", as before" };
+            match time_until(response.complete_millis).map(humantime::format_duration) {
+                None => {
+                    print_line(format_args!("{} {part} gets no new connections{from}{again}", Mark::Good))?;
+                }
+                Some(left) => {
+                    gradual.push(member);
+                    print_line(format_args!(
+                        "{} {part} gets fewer new connections{from}, and none in {left}{again}",
+                        Mark::Good
+                    ))?;
+                }
+            }
+        }
+        if done == 0 {
+            return Ok(ExitCode::FAILURE);
+        }
+        print_line(format_args!("  Progress: clusterctl status    Undo: {}", self.target.undo()))?;
+        for member in gradual.into_iter().filter(|_| self.wait) {
+            let drained = if request.peer.is_empty() { &member.name } else { &request.peer };
+            progress::wait(part, drained, member).await?;
+        }
+        Ok(if done == members.len() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) })
+    }
+}
+
+async fn call(member: &Member, request: DrainRequest) -> anyhow::Result<DrainResponse> {
+    let response = member.cluster.api.clone().drain(request).await;
+    Ok(response.map_err(|status| member.cluster.error(&status))?.into_inner())
+}
+
+impl Undrain {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let part = self.target.part()?;
+        let (dry_run, over_millis) = (self.dry_run, millis(self.over));
+        let request = DrainRequest { undrain: true, dry_run, over_millis, ..part.request() };
+        runtime()?.block_on(async {
+            let Target { contexts, timeout, from, .. } = &self.target;
+            let (mut mesh, owner) = if from.is_empty() {
+                let mesh = Mesh::open(contexts, std::slice::from_ref(&part.cluster), **timeout).await;
+                let owner = mesh.own_name(&part.cluster);
+                (mesh, owner)
+            } else {
+                self.target.clients(&part).await?
+            };
+            let mut responses = Vec::new();
+            for member in &mesh.members {
+                let is_owner = member.name == owner;
+                if is_owner || (part.node.is_none() && member.peers.contains(&owner)) {
+                    let peer = if is_owner { String::new() } else { owner.clone() };
+                    match member.cluster.api.clone().drain(DrainRequest { peer, ..request.clone() }).await {
+                        Ok(response) => responses.push((member.name.as_str(), response.into_inner())),
+                        // An older version has no drains.
+                        Err(status) if status.code() == Code::Unimplemented => {}
+                        Err(status) => mesh.unreachable.push(member.cluster.error(&status)),
+                    }
+                }
+            }
+            for error in &mesh.unreachable {
+                eprintln!("{} {error:#}", Mark::Bad);
+            }
+            if responses.is_empty() {
+                bail!("no cluster has returned {part} to service; check its name, and run the command again");
+            }
+            let is_back = self.print(&part, &owner, &responses)?;
+            Ok(match (mesh.unreachable.is_empty(), is_back) {
+                (false, _) => ExitCode::from(PARTIAL),
+                (true, false) => ExitCode::FAILURE,
+                (true, true) => ExitCode::SUCCESS,
+            })
+        })
+    }
+
+    /// Prints the responses of clusters. Returns false if the part stays drained.
+    fn print(&self, part: &Part, owner: &str, responses: &[(&str, DrainResponse)]) -> anyhow::Result<bool> {
+        let has_owner = responses.iter().any(|(name, _)| *name == owner);
+        let (mut lines, mut is_back) = (BTreeSet::new(), true);
+        for (name, response) in responses {
+            // The others may not have the change of the owner yet.
+            let is_current = |drain: &&DrainStatus| drain.only_here || *name == owner || !has_owner;
+            for drain in response.remaining.iter().filter(is_current) {
+                is_back &= !part.is_drained_by(owner, drain);
+                lines.insert(format!("  {} is still drained: {}", Part::of(drain), undo_of(drain, name)));
+            }
+        }
+        let has_changed = responses.iter().any(|(_, response)| response.changed);
+        let left = responses.iter().filter_map(|(_, response)| time_until(response.complete_millis)).max();
+        let state = match left.map(humantime::format_duration) {
+            _ if !is_back => "stays out of service, because it is drained for all clusters".to_owned(),
+            _ if !has_changed => "was in service".to_owned(),
+            _ if self.dry_run => "would return to service; nothing has changed".to_owned(),
+            None => "is in service again".to_owned(),
+            Some(left) => format!("returns to service within {left}"),
+        };
+        print_line(format_args!("{} {part} {state}", if is_back { Mark::Good } else { Mark::Bad }))?;
+        lines.iter().try_for_each(print_line)?;
+        Ok(is_back)
+    }
+}
+
+impl Target {
+    /// Splits the target at its last `/`, unless all of it is the name of a cluster.
+    fn part(&self) -> anyhow::Result<Part> {
+        let target = &self.name;
+        // In the admin API, an empty name means the whole cluster.
+        ensure!(self.service.as_deref() != Some(""), "--service is empty; use NAMESPACE/NAME");
+        let whole = Part { cluster: target.clone(), node: None, service: self.service.clone() };
+        match target.rsplit_once('/') {
+            Some((cluster, node)) if self.contexts.find(target).is_err() => {
+                ensure!(!node.is_empty(), "{target} names no node; use CLUSTER or CLUSTER/NODE");
+                ensure!(self.service.is_none(), "{target} is a node: name either a node or a service");
+                Ok(Part { cluster: cluster.to_owned(), node: Some(node.to_owned()), service: None })
+            }
+            _ => Ok(whole),
+        }
+    }
+
+    /// Opens the cluster that has the part.
+    async fn owner(&self, part: &Part) -> anyhow::Result<Member> {
+        match Member::open_within(self.contexts.find(&part.cluster)?, *self.timeout).await {
+            Ok(owner) => Ok(owner),
+            Err(error) => bail!("{error:#}\n{}", self.advice(part).await),
+        }
+    }
+
+    /// Opens the clusters of `--from`. Also returns the name under which they know the cluster of the part.
+    async fn clients(&self, part: &Part) -> anyhow::Result<(Mesh, String)> {
+        let mesh = Mesh::of(self.contexts.find_all(&self.from)?, *self.timeout).await;
+        // That cluster is probably down, so it is asked only if its context has another name.
+        if !mesh.members.iter().any(|member| member.peers.contains(&part.cluster))
+            && let Ok(context) = self.contexts.find(&part.cluster)
+            && let Ok(owner) = Member::open_within(context, *self.timeout).await
+        {
+            return Ok((mesh, owner.name));
+        }
+        Ok((mesh, part.cluster.clone()))
+    }
+
+    /// The command that undoes a drain.
+    fn undo(&self) -> String {
+        let service = self.service.as_ref().map(|service| format!(" --service {service}"));
+        let from = (!self.from.is_empty()).then(|| format!(" --from {}", self.from.join(",")));
+        format!("clusterctl undrain {}{}{}", self.name, service.unwrap_or_default(), from.unwrap_or_default())
+    }
+
+    /// What to do if the cluster to be drained does not respond.
+    async fn advice(&self, part: &Part) -> String {
+        let mesh = Mesh::open(&self.contexts, &[], *self.timeout).await;
+        let others: Vec<_> = mesh.members.iter().map(|member| member.cluster.context.name.as_str()).collect();
+        let service =
+            self.service.as_ref().map(|service| format!(" --service {service}")).unwrap_or_default();
+        if part.node.is_some() || others.is_empty() {
+            return "nodes that do not respond get no new connections anyway".to_owned();
+        }
+        format!(
+            "other clusters can still decide to open no new connections to it, also when it returns: \
+             clusterctl drain {}{service} --from {}",
+            part.cluster,
+            others.join(",")
+        )
+    }
+}
+
+/// A cluster, a node or a service in a cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Part {
+    cluster: String,
+    node: Option<String>,
+    service: Option<String>,
+}
+
+impl Part {
+    pub(crate) fn of(drain: &DrainStatus) -> Self {
+        let given = |text: &String| (!text.is_empty()).then(|| text.clone());
+        Self { cluster: drain.cluster.clone(), node: given(&drain.node), service: given(&drain.service) }
+    }
+
+    fn request(&self) -> DrainRequest {
+        DrainRequest {
+            node: self.node.clone().unwrap_or_default(),
+            service: self.service.clone().unwrap_or_default(),
+            ..DrainRequest::default()
+        }
+    }
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cluster = escaped(&self.cluster);
+        match (&self.node, &self.service) {
+            (Some(node), _) => write!(f, "node {cluster}/{}", escaped(node)),
+            (None, Some(service)) => write!(f, "service {} in cluster {cluster}", escaped(service)),
+            (None, None) => write!(f, "cluster {cluster}"),
+        }
+    }
+}
+
+/// The command that ends a drain. `reported_by` is the cluster whose status has it.
+pub(crate) fn undo_of(drain: &DrainStatus, reported_by: &str) -> String {
+    let node = if drain.node.is_empty() { String::new() } else { format!("/{}", drain.node) };
+    let service =
+        if drain.service.is_empty() { String::new() } else { format!(" --service {}", drain.service) };
+    let from = if drain.only_here { format!(" --from {reported_by}") } else { String::new() };
+    escaped(&format!("clusterctl undrain {}{node}{service}{from}", drain.cluster))
+}
+
+pub(crate) fn millis(duration: Option<humantime::Duration>) -> u64 {
+    duration.map_or(0, |duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Returns the time from now until a time in milliseconds since 1970, in whole seconds; `None` if it is over.
+pub(crate) fn time_until(unix_millis: i64) -> Option<Duration> {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let until = Duration::from_millis(u64::try_from(unix_millis).unwrap_or_default());
+    let left = until.saturating_sub(now);
+    (!left.is_zero())
+        .then(|| Duration::from_secs(left.as_millis().div_ceil(1000).try_into().unwrap_or(u64::MAX)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_undo_command_names_the_same_part() {
+        let drain = DrainStatus {
+            cluster: "b".to_owned(),
+            service: "shop/cart".to_owned(),
+            only_here: true,
+            ..Default::default()
+        };
+        assert_eq!(undo_of(&drain, "a"), "clusterctl undrain b --service shop/cart --from a");
+        assert_eq!(Part::of(&drain).to_string(), "service shop/cart in cluster b");
+    }
+}

@@ -1,0 +1,498 @@
+//! The fault of a drill: its flags, and what each cluster injects for it. Pure.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use anyhow::bail;
+use clap::Args;
+use landbridge_apiserver_api::faults::fault::Target;
+use landbridge_apiserver_api::faults::{Direction, Effect, Fault, Remote, StoreLeader};
+use landbridge_output::escaped;
+
+use crate::terminal::completion::clusters;
+
+/// All packets, in thousandths.
+const ALL: u32 = 1000;
+/// Names such as `arn:aws:eks:eu-west-1:1234:cluster/paris` would be ambiguous.
+const NAME_OF_CONTEXT: &str = "; for a context with ':' or '/', use the name of its cluster";
+/// Limit of the API.
+const MAX_DELAY: Duration = Duration::from_secs(10);
+
+/// From this loss on, in thousandths, connections and health probes fail.
+const OUTAGE_LOSS: u32 = 200;
+/// From this delay on, clients and health probes run into timeouts.
+const OUTAGE_DELAY: Duration = Duration::from_secs(1);
+
+/// The flags that select the fault.
+#[derive(Args, Clone, Debug)]
+#[group(required = true, multiple = false)]
+pub(crate) struct FaultArgs {
+    /// Make a cluster or a node unreachable for all others
+    #[arg(long, value_name = "CLUSTER[/NODE]", add = clusters())]
+    kill: Option<Place>,
+    /// Lose all packets between two clusters; with --one-way only those from the first to the second
+    #[arg(long, value_name = "CLUSTER:CLUSTER")]
+    cut: Option<Link>,
+    /// Lose a share of all packets to and from a cluster (b=5%) or a node (b/node1=5%), or between two clusters (a:b=5%)
+    #[arg(long, value_name = "WHERE=PERCENT")]
+    loss: Option<At<Percent>>,
+    /// Delay all packets to a cluster (b=100ms) or a node (b/node1=100ms), or between two clusters (a:b=100ms)
+    #[arg(long, value_name = "WHERE=DURATION")]
+    delay: Option<At<Delay>>,
+    /// Delay all packets to the backends of the service in a cluster
+    #[arg(long, value_name = "CLUSTER=DURATION")]
+    slow_backends: Option<At<Delay>>,
+    /// Refuse all connections to the backends of the service in a cluster
+    #[arg(long, value_name = "CLUSTER", add = clusters())]
+    refuse_backends: Option<String>,
+    /// Isolate the leader of a cluster's store from the other members
+    #[arg(long, value_name = "CLUSTER", add = clusters())]
+    store_leader: Option<String>,
+}
+
+/// A cluster or one of its nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub(crate) cluster: String,
+    pub(crate) node: Option<String>,
+}
+
+impl FromStr for Place {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (cluster, node) =
+            text.split_once('/').map_or((text, None), |(cluster, node)| (cluster, Some(node)));
+        if cluster.is_empty() || node.is_some_and(str::is_empty) || text.contains(':') {
+            return Err(format!("use CLUSTER or CLUSTER/NODE{NAME_OF_CONTEXT}"));
+        }
+        Ok(Self { cluster: cluster.to_owned(), node: node.map(str::to_owned) })
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.node {
+            None => write!(f, "cluster {}", escaped(&self.cluster)),
+            Some(node) => write!(f, "node {}/{}", escaped(&self.cluster), escaped(node)),
+        }
+    }
+}
+
+/// The path from one cluster to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Link {
+    pub(crate) from: String,
+    pub(crate) to: String,
+}
+
+impl FromStr for Link {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.split_once(':') {
+            Some((from, to)) if from == to => Err(format!("{from:?} is there twice")),
+            Some((from, to)) if !from.is_empty() && !to.is_empty() && !text.contains('/') => {
+                Ok(Self { from: from.to_owned(), to: to.to_owned() })
+            }
+            _ => Err(format!("use two clusters, such as a:b{NAME_OF_CONTEXT}")),
+        }
+    }
+}
+
+/// Where packets get lost or late.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Where {
+    /// Between this place and all clusters.
+    Place(Place),
+    Link(Link),
+}
+
+/// The value of a flag like `--delay b=100ms`.
+#[derive(Clone, Debug)]
+struct At<T> {
+    place: Where,
+    value: T,
+}
+
+impl<T: FromStr<Err = String>> FromStr for At<T> {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (place, value) = text.split_once('=').ok_or("use WHERE=VALUE, such as b=10% or b=100ms")?;
+        let place =
+            if place.contains(':') { Where::Link(place.parse()?) } else { Where::Place(place.parse()?) };
+        Ok(Self { place, value: value.parse()? })
+    }
+}
+
+/// A share such as `0.1%`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Percent(pub(crate) f64);
+
+impl FromStr for Percent {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = text.strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
+        match number.filter(|number| (0.0..=100.0).contains(number)) {
+            Some(number) => Ok(Self(number)),
+            None => Err("use a percentage from 0% to 100%, such as 0.1%".to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for Percent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} %", self.0)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Delay(Duration);
+
+impl FromStr for Delay {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let delay = text.parse::<humantime::Duration>().map_err(|error| error.to_string())?;
+        if delay.as_millis() == 0 || *delay > MAX_DELAY {
+            return Err("use a delay from 1ms to 10s".to_owned());
+        }
+        Ok(Self(*delay))
+    }
+}
+
+/// What happens to packets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disturbance {
+    /// In thousandths.
+    Loss(u32),
+    Delay(Duration),
+}
+
+/// The fault of a drill.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum DrillFault {
+    Packets {
+        place: Where,
+        one_way: bool,
+        disturbance: Disturbance,
+    },
+    /// Without a delay, the backends refuse connections.
+    Backends {
+        cluster: String,
+        delay: Option<Duration>,
+    },
+    StoreLeader {
+        cluster: String,
+    },
+}
+
+impl FaultArgs {
+    /// `one_way`: a link has the fault in one direction only.
+    pub(crate) fn fault(&self, one_way: bool) -> anyhow::Result<DrillFault> {
+        let packets = |place, disturbance| DrillFault::Packets { place, one_way, disturbance };
+        let loss = |percent: Percent| {
+            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is at most 1000")]
+            let thousandths = (percent.0 * 10.0).round() as u32;
+            Disturbance::Loss(thousandths)
+        };
+        let fault = if let Some(place) = &self.kill {
+            packets(Where::Place(place.clone()), Disturbance::Loss(ALL))
+        } else if let Some(link) = &self.cut {
+            packets(Where::Link(link.clone()), Disturbance::Loss(ALL))
+        } else if let Some(At { place, value }) = &self.loss {
+            packets(place.clone(), loss(*value))
+        } else if let Some(At { place, value }) = &self.delay {
+            packets(place.clone(), Disturbance::Delay(value.0))
+        } else if let Some(At { place, value }) = &self.slow_backends {
+            let Where::Place(Place { cluster, node: None }) = place else {
+                bail!("--slow-backends needs a cluster, such as b=200ms");
+            };
+            DrillFault::Backends { cluster: cluster.clone(), delay: Some(value.0) }
+        } else if let Some(cluster) = &self.refuse_backends {
+            DrillFault::Backends { cluster: cluster.clone(), delay: None }
+        } else if let Some(cluster) = &self.store_leader {
+            DrillFault::StoreLeader { cluster: cluster.clone() }
+        } else {
+            bail!("name a fault, such as --kill b");
+        };
+        match &fault {
+            DrillFault::Packets { disturbance: Disturbance::Loss(0), .. } => {
+                bail!("--loss needs at least 0.1%")
+            }
+            DrillFault::Packets { place: Where::Link(_), .. } => {}
+            _ if one_way => bail!("--one-way needs the path between two clusters, such as --cut a:b"),
+            _ => {}
+        }
+        Ok(fault)
+    }
+}
+
+/// A cluster of the mesh.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Known {
+    pub(crate) name: String,
+    pub(crate) peers: Vec<String>,
+}
+
+impl DrillFault {
+    /// Replaces the names that the user knows by those of the mesh.
+    pub(crate) fn rename(&mut self, own_name: impl Fn(&str) -> String) {
+        let names: Vec<&mut String> = match self {
+            Self::Packets { place: Where::Place(place), .. } => vec![&mut place.cluster],
+            Self::Packets { place: Where::Link(link), .. } => vec![&mut link.from, &mut link.to],
+            Self::Backends { cluster, .. } | Self::StoreLeader { cluster } => vec![cluster],
+        };
+        for name in names {
+            *name = own_name(name);
+        }
+    }
+
+    /// The cluster that has the fault, as seen from `client`.
+    pub(crate) fn cluster(&self, client: &str) -> &str {
+        match self {
+            Self::Packets { place: Where::Place(place), .. } => &place.cluster,
+            Self::Packets { place: Where::Link(link), .. } if link.to == client => &link.from,
+            Self::Packets { place: Where::Link(link), .. } => &link.to,
+            Self::Backends { cluster, .. } | Self::StoreLeader { cluster } => cluster,
+        }
+    }
+
+    /// The cluster whose backends clients should avoid. `None` if only some of its backends have the fault.
+    pub(crate) fn avoided_cluster(&self, client: &str) -> Option<&str> {
+        match self {
+            Self::Packets { place: Where::Place(Place { node: Some(_), .. }), .. }
+            | Self::StoreLeader { .. } => None,
+            _ => Some(self.cluster(client)),
+        }
+    }
+
+    /// Whether clients lose the backends: only then others have to take over.
+    pub(crate) fn is_outage(&self) -> bool {
+        match self {
+            Self::Packets { disturbance: Disturbance::Loss(loss), .. } => *loss >= OUTAGE_LOSS,
+            Self::Packets { disturbance: Disturbance::Delay(delay), .. }
+            | Self::Backends { delay: Some(delay), .. } => *delay >= OUTAGE_DELAY,
+            Self::Backends { delay: None, .. } => true,
+            Self::StoreLeader { .. } => false,
+        }
+    }
+
+    /// Clusters that the fault names.
+    pub(crate) fn clusters(&self) -> Vec<&str> {
+        match self {
+            Self::Packets { place: Where::Link(link), .. } => vec![&link.from, &link.to],
+            _ => vec![self.cluster("")],
+        }
+    }
+
+    /// Returns what each cluster injects.
+    ///
+    /// # Errors
+    /// If the clusters are not connected.
+    pub(crate) fn injections(
+        &self,
+        id: &str,
+        service: &str,
+        clusters: &[Known],
+    ) -> anyhow::Result<BTreeMap<String, Fault>> {
+        let fault = |target, effect| Fault { id: id.to_owned(), target: Some(target), effect: Some(effect) };
+        let remote = |cluster: &str, node: Option<&String>, service: &str| {
+            let node = node.cloned().unwrap_or_default();
+            Target::Remote(Remote { cluster: cluster.to_owned(), node, service: service.to_owned() })
+        };
+        let peers_of = |cluster: &str| {
+            let peers = clusters.iter().filter(|known| known.peers.iter().any(|peer| peer == cluster));
+            peers.map(|known| known.name.clone()).collect::<Vec<_>>()
+        };
+        let (injecting, fault) = match self {
+            Self::Packets { place: Where::Place(place), disturbance, .. } => {
+                let mut injecting = peers_of(&place.cluster);
+                // The other nodes of the cluster lose the node, too.
+                injecting.extend(place.node.is_some().then(|| place.cluster.clone()));
+                let target = remote(&place.cluster, place.node.as_ref(), "");
+                (injecting, fault(target, disturbance.effect(false)))
+            }
+            Self::Packets { place: Where::Link(link), one_way, disturbance } => {
+                let is_connected = peers_of(&link.to).contains(&link.from);
+                let injecting = is_connected.then(|| link.from.clone()).into_iter().collect();
+                (injecting, fault(remote(&link.to, None, ""), disturbance.effect(*one_way)))
+            }
+            Self::Backends { cluster, delay } => {
+                let mut injecting = peers_of(cluster);
+                injecting.push(cluster.clone());
+                let effect = match delay {
+                    Some(delay) => Disturbance::Delay(*delay).effect(false),
+                    None => Effect { refuse: true, ..Effect::default() },
+                };
+                (injecting, fault(remote(cluster, None, service), effect))
+            }
+            Self::StoreLeader { cluster } => {
+                let effect = Disturbance::Loss(ALL).effect(false);
+                (vec![cluster.clone()], fault(Target::StoreLeader(StoreLeader {}), effect))
+            }
+        };
+        if injecting.is_empty() {
+            let [one, other] = match self.clusters()[..] {
+                [from, to] => [from, to],
+                _ => ["CLUSTER", self.cluster("")],
+            };
+            bail!(
+                "{self}: the clusters are not connected; connect them with `clusterctl connect {one} {other}`"
+            );
+        }
+        Ok(injecting.into_iter().map(|cluster| (cluster, fault.clone())).collect())
+    }
+}
+
+impl Disturbance {
+    fn effect(self, one_way: bool) -> Effect {
+        match self {
+            Self::Loss(loss) => {
+                let direction = if one_way { Direction::To } else { Direction::Both };
+                Effect { direction: direction.into(), loss, ..Effect::default() }
+            }
+            // A delay in one direction makes each round trip longer by this time.
+            Self::Delay(delay) => Effect {
+                direction: Direction::To.into(),
+                delay_millis: u32::try_from(delay.as_millis()).unwrap_or(u32::MAX),
+                ..Effect::default()
+            },
+        }
+    }
+}
+
+impl fmt::Display for DrillFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Packets { place: Where::Place(place), disturbance, .. } => match disturbance {
+                Disturbance::Loss(ALL) => write!(f, "{place} is unreachable for all others"),
+                Disturbance::Loss(loss) => {
+                    write!(f, "{place} loses {} % of its packets", f64::from(*loss) / 10.0)
+                }
+                Disturbance::Delay(delay) => {
+                    write!(f, "packets to {place} take {} longer", humantime::format_duration(*delay))
+                }
+            },
+            Self::Packets { place: Where::Link(Link { from, to }), one_way, disturbance } => {
+                let (from, to) = (escaped(from), escaped(to));
+                let path = match (one_way, disturbance) {
+                    (false, Disturbance::Loss(_)) => format!("between clusters {from} and {to}"),
+                    _ => format!("from cluster {from} to cluster {to}"),
+                };
+                match disturbance {
+                    Disturbance::Loss(ALL) => write!(f, "all packets {path} get lost"),
+                    Disturbance::Loss(loss) => {
+                        write!(f, "{} % of the packets {path} get lost", f64::from(*loss) / 10.0)
+                    }
+                    Disturbance::Delay(delay) => {
+                        write!(f, "packets {path} take {} longer", humantime::format_duration(*delay))
+                    }
+                }
+            }
+            Self::Backends { cluster, delay: None } => {
+                write!(f, "the backends in cluster {} refuse connections", escaped(cluster))
+            }
+            Self::Backends { cluster, delay: Some(delay) } => {
+                let delay = humantime::format_duration(*delay);
+                write!(f, "the backends in cluster {} respond {delay} later", escaped(cluster))
+            }
+            Self::StoreLeader { cluster } => {
+                write!(f, "the leader of the store of cluster {} is isolated", escaped(cluster))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Program {
+        #[command(flatten)]
+        fault: FaultArgs,
+        #[arg(long)]
+        one_way: bool,
+    }
+
+    fn parse(args: &str) -> Result<DrillFault, String> {
+        let args = std::iter::once("program").chain(args.split(' '));
+        let program = Program::try_parse_from(args).map_err(|error| error.to_string())?;
+        program.fault.fault(program.one_way).map_err(|error| error.to_string())
+    }
+
+    /// What each cluster injects, in a mesh of a, b and c.
+    fn injected(args: &str) -> Vec<(String, Remote, Effect)> {
+        let known = |name: &str| Known {
+            name: name.to_owned(),
+            peers: ["a", "b", "c"].into_iter().filter(|peer| *peer != name).map(str::to_owned).collect(),
+        };
+        let clusters = ["a", "b", "c"].map(known);
+        let injections = parse(args).unwrap().injections("drill-1", "shop/cart", &clusters).unwrap();
+        let injections = injections.into_iter().map(|(cluster, fault)| {
+            let Some(Target::Remote(remote)) = fault.target else { panic!("{fault:?}") };
+            (cluster, remote, fault.effect.unwrap())
+        });
+        injections.collect()
+    }
+
+    fn clusters(injected: &[(String, Remote, Effect)]) -> Vec<&str> {
+        injected.iter().map(|(cluster, ..)| cluster.as_str()).collect()
+    }
+
+    #[test]
+    fn the_others_inject_the_loss_of_a_cluster() {
+        let killed = injected("--kill b");
+        assert_eq!(clusters(&killed), ["a", "c"]);
+        assert!(killed.iter().all(|(_, remote, effect)| remote.cluster == "b" && effect.loss == 1000));
+        // The other nodes of its cluster lose a node, too.
+        assert_eq!(clusters(&injected("--kill b/b2")), ["a", "b", "c"]);
+        let cut = injected("--cut a:b --one-way");
+        assert_eq!(clusters(&cut), ["a"]);
+        assert_eq!(cut[0].2.direction(), Direction::To);
+        assert_eq!(injected("--cut a:b")[0].2.direction(), Direction::Both);
+        let slow = injected("--slow-backends b=250ms");
+        assert_eq!(clusters(&slow), ["a", "b", "c"]);
+        assert_eq!((slow[0].1.service.as_str(), slow[0].2.delay_millis), ("shop/cart", 250));
+        assert!(injected("--refuse-backends b")[0].2.refuse);
+        assert_eq!(injected("--loss a:b=2.5%")[0].2.loss, 25);
+    }
+
+    #[test]
+    fn heavy_loss_and_long_delays_are_outages() {
+        let is_outage = |args| parse(args).unwrap().is_outage();
+        let heavy =
+            ["--kill b", "--loss b=99.9%", "--delay b=10s", "--slow-backends b=1s", "--refuse-backends b"];
+        assert!(heavy.into_iter().all(is_outage));
+        assert!(!["--loss b=5%", "--delay a:b=100ms", "--store-leader a"].into_iter().any(is_outage));
+    }
+
+    #[test]
+    fn invalid_faults_are_refused() {
+        for (args, expected) in [
+            ("--one-way", "required"),
+            ("--kill b --cut a:b", "cannot be used with"),
+            ("--kill b --one-way", "--cut a:b"),
+            ("--kill b/", "CLUSTER/NODE"),
+            ("--cut a", "such as a:b"),
+            ("--cut a:a", "twice"),
+            ("--loss b=0%", "at least 0.1%"),
+            ("--loss b=0.5", "such as 0.1%"),
+            ("--delay b=11s", "1ms to 10s"),
+            ("--slow-backends b/b1=1s", "needs a cluster"),
+        ] {
+            let error = parse(args).unwrap_err();
+            assert!(error.contains(expected), "{args}: {error}");
+        }
+        let alone = [Known { name: "a".to_owned(), peers: Vec::new() }];
+        let error = parse("--cut a:b").unwrap().injections("x", "shop/cart", &alone).unwrap_err();
+        assert!(error.to_string().contains("clusterctl connect a b"), "{error}");
+    }
+}

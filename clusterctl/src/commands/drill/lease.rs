@@ -1,0 +1,194 @@
+//! The fault in the clusters that inject it. It ends without this program, because it has a lease.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use futures_util::future::{join_all, try_join_all};
+use landbridge_apiserver_api::faults::faults_client::FaultsClient;
+use landbridge_apiserver_api::faults::{
+    Fault, InjectRequest, InjectResponse, ListRequest, MissingNode, RemoveRequest,
+};
+use landbridge_output::escaped;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+use tonic::transport::Channel;
+
+use crate::client::admin::Cluster;
+
+/// The fault ends after this time if this program dies.
+pub(super) const LEASE: Duration = Duration::from_secs(10);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for a cluster to respond, which waits up to 3 seconds for a silent node. A second attempt fits into the lease.
+const CALL_TIMEOUT: Duration = Duration::from_millis(3500);
+
+/// The fault in all clusters that inject it.
+pub(super) struct Lease {
+    injections: Vec<Injection>,
+    /// All known clusters. None of them may have the fault of another drill.
+    clusters: Vec<Cluster>,
+}
+
+struct Injection {
+    cluster: Cluster,
+    fault: Fault,
+}
+
+impl Injection {
+    fn client(&self) -> FaultsClient<Channel> {
+        FaultsClient::new(self.cluster.channel.clone())
+    }
+
+    async fn inject(&self, dry_run: bool) -> anyhow::Result<InjectResponse> {
+        let lease_millis = u32::try_from(LEASE.as_millis()).unwrap_or(u32::MAX);
+        let request = InjectRequest { fault: Some(self.fault.clone()), lease_millis, dry_run };
+        let response = timeout(CALL_TIMEOUT, self.client().inject(request)).await;
+        let response = response.map_err(|_| anyhow!("cluster {} does not respond", self.cluster))?;
+        Ok(response.map_err(|status| self.cluster.error(&status))?.into_inner())
+    }
+
+    /// Extends the lease. Fails if a node does not, unless it is one of `missing`.
+    async fn renew(&self, missing: &[MissingNode]) -> anyhow::Result<()> {
+        let mut response = self.inject(false).await?;
+        response.missing_nodes.retain(|node| missing.iter().all(|known| known.node != node.node));
+        self.missing(&response).first().map_or(Ok(()), |node| Err(anyhow!("{node}")))
+    }
+
+    /// Names the nodes that do not inject the fault, with the reason.
+    fn missing(&self, response: &InjectResponse) -> Vec<String> {
+        let name = |node: &MissingNode| {
+            format!("{}/{}: {}", self.cluster, escaped(&node.node), escaped(&node.reason))
+        };
+        response.missing_nodes.iter().map(name).collect()
+    }
+}
+
+/// The time since this machine was started, including the time that it slept.
+fn boot_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
+}
+
+impl Lease {
+    /// `faults`: by the name of the cluster that injects it. `clusters`: all known ones.
+    pub(super) fn new(
+        faults: BTreeMap<String, Fault>,
+        clusters: Vec<Cluster>,
+        cluster: impl Fn(&str) -> anyhow::Result<Cluster>,
+    ) -> anyhow::Result<Self> {
+        let injection = |(name, fault): (String, Fault)| Ok(Injection { cluster: cluster(&name)?, fault });
+        Ok(Self { injections: faults.into_iter().map(injection).collect::<anyhow::Result<_>>()?, clusters })
+    }
+
+    /// Checks that there is no other fault, and that all nodes can inject this one. Returns the nodes that cannot.
+    pub(super) async fn check(&self) -> anyhow::Result<Vec<String>> {
+        self.check_other_drills().await?;
+        let mut missing = Vec::new();
+        for injection in &self.injections {
+            missing.extend(injection.missing(&injection.inject(true).await?));
+        }
+        Ok(missing)
+    }
+
+    /// Refuses a second fault in the mesh: together, two drills could take down all clusters of a service.
+    pub(super) async fn check_other_drills(&self) -> anyhow::Result<()> {
+        self.look_for_other_drills(true).await
+    }
+
+    async fn look_for_other_drills(&self, must_respond: bool) -> anyhow::Result<()> {
+        let check = async |cluster: &Cluster| -> anyhow::Result<()> {
+            let active = match FaultsClient::new(cluster.channel.clone()).list(ListRequest {}).await {
+                // An older version has no faults.
+                Err(status) if status.code() == Code::Unimplemented || !must_respond => return Ok(()),
+                active => active.map_err(|status| cluster.error(&status))?.into_inner().faults,
+            };
+            let is_own = |fault: &Fault| self.injections.iter().any(|own| own.fault.id == fault.id);
+            let mut others = active.iter().filter(|active| !active.fault.as_ref().is_some_and(is_own));
+            let Some(active) = others.next() else { return Ok(()) };
+            let id = active.fault.as_ref().map(|fault| escaped(&fault.id)).unwrap_or_default();
+            let left = humantime::format_duration(Duration::from_secs(
+                u64::from(active.remaining_millis).div_ceil(1000),
+            ));
+            bail!(
+                "cluster {cluster} has the fault {id} of another drill; it ends within {left}, unless that drill goes on"
+            );
+        };
+        try_join_all(self.clusters.iter().map(check)).await.map(drop)
+    }
+
+    /// Injects the fault in all clusters. If one fails, removes it from the others.
+    ///
+    /// `on_all_nodes`: also fails if a node does not inject it. Its clients would notice nothing.
+    /// Returns these nodes, for each cluster.
+    pub(super) async fn inject(&self, on_all_nodes: bool) -> anyhow::Result<Vec<Vec<MissingNode>>> {
+        let inject = async |injection: &Injection| {
+            let response = injection.inject(false).await?;
+            match injection.missing(&response).first() {
+                Some(node) if on_all_nodes => Err(anyhow!("{node}")),
+                _ => Ok(response.missing_nodes),
+            }
+        };
+        let injected: anyhow::Result<_> =
+            join_all(self.injections.iter().map(inject)).await.into_iter().collect();
+        if injected.is_err() {
+            // What remains ends with the lease.
+            drop(self.remove().await);
+        }
+        injected.context("cannot inject the fault")
+    }
+
+    /// Renews the lease. Returns the error after which the fault may have ended somewhere, or has to end.
+    ///
+    /// `missing` is the result of [`Self::inject`]. All other nodes have to keep the fault.
+    pub(super) async fn keep(&self, missing: &[Vec<MissingNode>]) -> anyhow::Error {
+        let renew =
+            async |(injection, missing): (&Injection, &Vec<MissingNode>)| -> anyhow::Result<Infallible> {
+                let mut renewed = boot_time();
+                loop {
+                    sleep(RENEWAL_INTERVAL).await;
+                    let asked = boot_time();
+                    // Another request would begin the fault again.
+                    if asked.saturating_sub(renewed) > LEASE {
+                        bail!("the fault has ended with its lease, because this program was suspended");
+                    }
+                    let response = injection.renew(missing).await;
+                    let age = boot_time().saturating_sub(renewed);
+                    match response {
+                        Ok(()) => renewed = asked,
+                        Err(error) if age + RENEWAL_INTERVAL + CALL_TIMEOUT > LEASE => {
+                            return Err(error.context("cannot renew the fault"));
+                        }
+                        Err(_) => {}
+                    }
+                }
+            };
+        // Two drills that start together both pass the check before their faults.
+        let renewals = try_join_all(self.injections.iter().zip(missing).map(renew));
+        match tokio::try_join!(self.look_for_other_drills(false), renewals) {
+            Err(error) => error,
+            Ok(_) => anyhow!("no cluster injects the fault"),
+        }
+    }
+
+    /// Ends the fault in all clusters.
+    pub(super) async fn remove(&self) -> anyhow::Result<()> {
+        let remove = async |injection: &Injection| {
+            let request = RemoveRequest { id: injection.fault.id.clone() };
+            let removed = timeout(CALL_TIMEOUT, injection.client().remove(request)).await;
+            match removed {
+                Err(_) => Err(anyhow!("cluster {} does not respond", injection.cluster)),
+                Ok(Err(status)) if status.code() != Code::NotFound => Err(injection.cluster.error(&status)),
+                Ok(_) => Ok(()),
+            }
+        };
+        let removed = join_all(self.injections.iter().map(remove)).await;
+        match removed.into_iter().find_map(Result::err) {
+            None => Ok(()),
+            Some(error) => Err(error.context(format!(
+                "cannot end the fault at once; it ends by itself within {} s",
+                LEASE.as_secs()
+            ))),
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! Finds out what a drill would do, and refuses it if it is not safe or cannot show anything.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, bail};
+use landbridge_apiserver_api::v1::{DrainRequest, GetStatusRequest, GetStatusResponse, ServiceStatus};
+use landbridge_output::escaped;
+use tonic::Code;
+
+use super::fault::{DrillFault, Known, Place, Where};
+use super::lease::Lease;
+use crate::client::admin::CALL_TIMEOUT;
+use crate::client::contexts::Contexts;
+use crate::client::mesh::{Member, Mesh};
+
+/// A drill that can start.
+pub(super) struct Plan {
+    pub(super) fault: DrillFault,
+    pub(super) lease: Lease,
+    /// Clusters that inject the fault.
+    pub(super) injecting: Vec<String>,
+    /// The cluster whose node calls the service.
+    pub(super) source: Member,
+    /// Empty for any.
+    pub(super) node: String,
+    /// Reasons against the drill. It needs `--force` if there are any.
+    pub(super) dangers: Vec<String>,
+    /// Whether all clusters belong to `clusterctl demo up`.
+    pub(super) is_demo: bool,
+}
+
+/// What the user has asked for.
+pub(super) struct Wish<'a> {
+    pub(super) fault: DrillFault,
+    pub(super) service: &'a str,
+    /// Where the calls come from.
+    pub(super) from: Option<&'a Place>,
+    pub(super) fault_id: &'a str,
+    /// Whether the drill starts also if there are dangers.
+    pub(super) force: bool,
+}
+
+impl Plan {
+    /// # Errors
+    /// If a cluster does not respond, or the drill makes no sense.
+    pub(super) async fn new(contexts: &Contexts, wish: Wish<'_>) -> anyhow::Result<Self> {
+        let Wish { mut fault, service, from, fault_id, force } = wish;
+        let names = fault.clusters().into_iter().chain(from.map(|from| from.cluster.as_str()));
+        let mesh =
+            Mesh::open(contexts, &names.map(str::to_owned).collect::<Vec<_>>(), 2 * CALL_TIMEOUT).await;
+        if let Some(error) = mesh.unreachable.first() {
+            bail!("{error:#}; a drill needs all clusters, because each of them injects the fault");
+        }
+        fault.rename(|name| mesh.own_name(name));
+        let known: Vec<_> = mesh.members.iter().map(known).collect();
+        check_names(&fault, &known)?;
+        let faults = fault.injections(fault_id, service, &known)?;
+        let injecting = faults.keys().cloned().collect();
+        let from_cluster = from.map(|from| mesh.own_name(&from.cluster));
+        let source = source(&fault, from_cluster.as_deref(), &known)?;
+        let is_demo = mesh.members.iter().all(|member| contexts.is_demo(&member.cluster.context));
+        let clusters = mesh.members.iter().map(|member| member.cluster.clone()).collect();
+        let lease = Lease::new(faults, clusters, |name| {
+            let found = mesh.members.iter().find(|member| member.name == name);
+            Ok(found.with_context(|| format!("cluster {name} does not respond"))?.cluster.clone())
+        })?;
+        let status = status(&mesh, &source).await?;
+        let found = find_service(&status, service)?;
+        let node = match from.and_then(|from| from.node.clone()) {
+            Some(node) => node,
+            None => other_node(&fault, &status)?,
+        };
+        let mut dangers = outages(&mesh, &fault, service, found, &source).await?;
+        if dangers.is_empty() || force {
+            dangers.extend(lease.check().await?);
+        }
+        let source = mesh.members.into_iter().find(|member| member.name == source);
+        Ok(Self {
+            fault,
+            lease,
+            injecting,
+            source: source.context("the source is one of the members")?,
+            node,
+            dangers,
+            is_demo,
+        })
+    }
+}
+
+fn known(member: &Member) -> Known {
+    Known { name: member.name.clone(), peers: member.peers.clone() }
+}
+
+/// Refuses unknown clusters, and those whose peers this program cannot ask to inject the fault.
+fn check_names(fault: &DrillFault, known: &[Known]) -> anyhow::Result<()> {
+    let names: BTreeSet<&str> = known.iter().map(|known| known.name.as_str()).collect();
+    for cluster in fault.clusters() {
+        if !names.contains(cluster) {
+            let names: Vec<_> = names.into_iter().map(escaped).collect();
+            bail!("there is no cluster {:?}; known are {}", escaped(cluster), names.join(", "));
+        }
+        let peers = known.iter().filter(|known| known.name == cluster).flat_map(|known| &known.peers);
+        if matches!(fault, DrillFault::Packets { place: Where::Place(_), .. } | DrillFault::Backends { .. })
+            && let Some(peer) = peers.into_iter().find(|peer| !names.contains(peer.as_str()))
+        {
+            bail!(
+                "cluster {} is connected to {}, which also has to inject the fault; add it to the configuration of clusterctl",
+                escaped(cluster),
+                escaped(peer)
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns the cluster that calls the service: by default the first that does not have the fault.
+fn source(fault: &DrillFault, from: Option<&str>, known: &[Known]) -> anyhow::Result<String> {
+    let avoided = match fault {
+        DrillFault::Packets { place: Where::Place(Place { cluster, node: None }), .. }
+        | DrillFault::Backends { cluster, .. } => Some(cluster.as_str()),
+        _ => None,
+    };
+    if let Some(from) = from {
+        if !known.iter().any(|known| known.name == from) {
+            bail!("--from: there is no cluster {:?}", escaped(from));
+        }
+        return Ok(from.to_owned());
+    }
+    if let DrillFault::Packets { place: Where::Link(link), .. } = fault {
+        return Ok(link.from.clone());
+    }
+    let is_candidate = |known: &&Known| match avoided {
+        Some(avoided) => known.name != avoided && known.peers.iter().any(|peer| peer == avoided),
+        None => known.name == fault.cluster(""),
+    };
+    let found = known.iter().find(is_candidate);
+    Ok(found.context("no other cluster can call the service")?.name.clone())
+}
+
+async fn status(mesh: &Mesh, cluster: &str) -> anyhow::Result<GetStatusResponse> {
+    let member = mesh.members.iter().find(|member| member.name == cluster);
+    let member = member.with_context(|| format!("cluster {cluster} does not respond"))?;
+    let request = GetStatusRequest { without_paths: true, without_services: false };
+    let status = member.cluster.api.clone().get_status(request).await;
+    Ok(status.map_err(|status| member.cluster.error(&status))?.into_inner())
+}
+
+fn find_service<'a>(status: &'a GetStatusResponse, name: &str) -> anyhow::Result<&'a ServiceStatus> {
+    let full_name = |service: &ServiceStatus| format!("{}/{}", service.namespace, service.name);
+    if let Some(found) = status.services.iter().find(|service| full_name(service) == name) {
+        return Ok(found);
+    }
+    let global = status.services.iter().filter(|service| service.global);
+    let global: Vec<_> = global.map(|service| escaped(&full_name(service))).collect();
+    bail!(
+        "cluster {} has no service {:?}; its global services are {}",
+        escaped(&status.cluster),
+        escaped(name),
+        if global.is_empty() { "none".to_owned() } else { global.join(", ") }
+    );
+}
+
+/// Returns a node that can call the service while another one of its cluster has the fault. Empty if any can.
+fn other_node(fault: &DrillFault, status: &GetStatusResponse) -> anyhow::Result<String> {
+    match fault {
+        DrillFault::Packets { place: Where::Place(Place { cluster, node: Some(failed) }), .. }
+            if *cluster == status.cluster =>
+        {
+            let found = status.nodes.iter().find(|node| node.reporting && node.name != *failed);
+            let found = found.with_context(|| {
+                format!(
+                    "cluster {} has no other node that can call the service; use --from with another cluster",
+                    escaped(cluster)
+                )
+            })?;
+            Ok(found.name.clone())
+        }
+        _ => Ok(String::new()),
+    }
+}
+
+/// Returns what the fault would take away completely.
+async fn outages(
+    mesh: &Mesh,
+    fault: &DrillFault,
+    name: &str,
+    service: &ServiceStatus,
+    source: &str,
+) -> anyhow::Result<Vec<String>> {
+    let healthy: u32 = service.backends.values().sum();
+    if healthy == 0 {
+        bail!("service {} has no healthy backend; a drill needs a service that works", escaped(name));
+    }
+    if let DrillFault::StoreLeader { cluster } = fault {
+        let replicas = status(mesh, cluster).await?.replicas;
+        let ready = replicas.iter().filter(|replica| replica.ready).count();
+        // Without its leader, a majority of all members has to be left.
+        let is_safe = ready > replicas.len() / 2 + 1;
+        // An apiserver that is alone reports no replicas.
+        let members = match replicas.len() {
+            0 | 1 => "a single member".to_owned(),
+            all => format!("{ready} of {all} members ready"),
+        };
+        let danger = format!(
+            "the store of cluster {} has {members}, and would stop without its leader",
+            escaped(cluster)
+        );
+        return Ok(if is_safe { Vec::new() } else { vec![danger] });
+    }
+    if !fault.is_outage() {
+        return Ok(Vec::new());
+    }
+    let mut dangers = Vec::new();
+    for member in &mesh.members {
+        let lost = lost_services(mesh, member, fault, name, fault.cluster(source)).await?;
+        dangers.extend(lost.iter().map(|service| {
+            let (cluster, service) = (escaped(&member.name), escaped(service));
+            format!("clients in cluster {cluster} lose the last healthy backends of {service}")
+        }));
+    }
+    Ok(dangers)
+}
+
+/// Returns the services that the clients of `member` lose, if cluster `failed` has the fault. `measured` is the drill's service.
+async fn lost_services(
+    mesh: &Mesh,
+    member: &Member,
+    fault: &DrillFault,
+    measured: &str,
+    failed: &str,
+) -> anyhow::Result<Vec<String>> {
+    let is_failed = member.name == failed;
+    let of_peer = |peer: &str| {
+        let is_peer = member.peers.iter().any(|known| known == peer);
+        is_peer.then(|| DrainRequest { peer: peer.to_owned(), ..DrainRequest::default() })
+    };
+    // The same question as before a drain: does a service lose its last healthy backends?
+    let request = match fault {
+        DrillFault::Packets { place: Where::Place(Place { node: Some(node), .. }), .. } => {
+            is_failed.then(|| DrainRequest { node: node.clone(), ..DrainRequest::default() })
+        }
+        DrillFault::Packets { place: Where::Place(_), .. } if is_failed => {
+            return Ok(only_in_peers(&status(mesh, failed).await?));
+        }
+        DrillFault::Packets { place: Where::Link(link), .. } if link.from == member.name => of_peer(&link.to),
+        DrillFault::Packets { place: Where::Link(link), .. } => {
+            of_peer(&link.from).filter(|_| link.to == member.name)
+        }
+        DrillFault::Backends { .. } => {
+            let request = if is_failed { Some(DrainRequest::default()) } else { of_peer(failed) };
+            request.map(|request| DrainRequest { service: measured.to_owned(), ..request })
+        }
+        _ => of_peer(failed),
+    };
+    let Some(request) = request else { return Ok(Vec::new()) };
+    let is_of_service = !request.service.is_empty();
+    match member.cluster.api.clone().drain(DrainRequest { dry_run: true, ..request }).await {
+        Ok(response) => Ok(response.into_inner().last_backends),
+        // This cluster does not use the service.
+        Err(status) if is_of_service && status.code() == Code::FailedPrecondition => Ok(Vec::new()),
+        Err(status) => Err(member.cluster.error(&status)),
+    }
+}
+
+/// Returns the services of a cluster that have healthy backends only in other clusters.
+fn only_in_peers(status: &GetStatusResponse) -> Vec<String> {
+    let services = status.services.iter().filter(|service| {
+        let mut healthy = service.backends.iter().filter(|(_, healthy)| **healthy > 0).peekable();
+        healthy.peek().is_some() && healthy.all(|(cluster, _)| *cluster != status.cluster)
+    });
+    services.map(|service| format!("{}/{}", service.namespace, service.name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_apiserver_api::v1::NodeStatus;
+
+    use super::super::fault::{Disturbance, Link};
+    use super::*;
+
+    fn mesh() -> Vec<Known> {
+        let known = |name: &str, peers: &[&str]| Known {
+            name: name.to_owned(),
+            peers: peers.iter().map(|&peer| peer.to_owned()).collect(),
+        };
+        vec![known("a", &["b", "c"]), known("b", &["a", "c"]), known("c", &["a", "b", "d"])]
+    }
+
+    fn fault(place: Where) -> DrillFault {
+        DrillFault::Packets { place, one_way: false, disturbance: Disturbance::Loss(1000) }
+    }
+
+    fn cluster(name: &str, node: Option<&str>) -> Where {
+        Where::Place(Place { cluster: name.to_owned(), node: node.map(str::to_owned) })
+    }
+
+    #[test]
+    fn the_service_is_called_from_a_healthy_cluster() {
+        let from = |fault: &DrillFault| source(fault, None, &mesh()).unwrap();
+        assert_eq!(from(&fault(cluster("a", None))), "b");
+        assert_eq!(from(&fault(cluster("b", None))), "a");
+        assert_eq!(from(&fault(cluster("b", Some("b1")))), "b");
+        let link = Link { from: "b".to_owned(), to: "a".to_owned() };
+        assert_eq!(from(&fault(Where::Link(link))), "b");
+        assert_eq!(source(&fault(cluster("a", None)), Some("c"), &mesh()).unwrap(), "c");
+        assert!(source(&fault(cluster("a", None)), Some("x"), &mesh()).is_err());
+    }
+
+    #[test]
+    fn the_failed_node_does_not_call_the_service() {
+        let node =
+            |name: &str| NodeStatus { name: name.to_owned(), reporting: true, ..NodeStatus::default() };
+        let status = |names: &[&str]| GetStatusResponse {
+            cluster: "b".to_owned(),
+            nodes: names.iter().map(|name| node(name)).collect(),
+            ..GetStatusResponse::default()
+        };
+        let failed = fault(cluster("b", Some("b1")));
+        assert_eq!(other_node(&failed, &status(&["b1", "b2"])).unwrap(), "b2");
+        assert!(other_node(&failed, &status(&["b1"])).is_err());
+        assert_eq!(other_node(&fault(cluster("a", Some("b1"))), &status(&["b1"])).unwrap(), "");
+    }
+
+    #[test]
+    fn an_isolated_cluster_loses_the_services_of_its_peers() {
+        let service = |name: &str, a, b| ServiceStatus {
+            namespace: "shop".to_owned(),
+            name: name.to_owned(),
+            backends: [("a".to_owned(), a), ("b".to_owned(), b)].into(),
+            ..ServiceStatus::default()
+        };
+        let services = vec![service("cart", 1, 1), service("vault", 1, 0), service("idle", 0, 0)];
+        let status = GetStatusResponse { cluster: "b".to_owned(), services, ..GetStatusResponse::default() };
+        assert_eq!(only_in_peers(&status), ["shop/vault"]);
+    }
+
+    #[test]
+    fn all_peers_have_to_inject_the_fault() {
+        check_names(&fault(cluster("b", None)), &mesh()).unwrap();
+        let unknown = check_names(&fault(cluster("x", None)), &mesh()).unwrap_err().to_string();
+        assert!(unknown.contains("known are a, b, c"), "{unknown}");
+        let peer = check_names(&fault(cluster("c", None)), &mesh()).unwrap_err().to_string();
+        assert!(peer.contains("connected to d"), "{peer}");
+    }
+}

@@ -1,0 +1,265 @@
+//! The report of a drill, and its text for people.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use landbridge_output::{API_VERSION, Mark, Tone, escaped, table};
+use serde::{Deserialize, Serialize};
+
+use super::measure::{Cause, Latency, Measurement, PhaseName, Summary, percent};
+use crate::commands::services::shares;
+
+pub(super) const KIND: &str = "DrillReport";
+
+/// Everything that is known about a drill after its end.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Report {
+    pub(super) api_version: String,
+    pub(super) kind: String,
+    /// Date and number, such as `2026-11-20-3`.
+    pub(super) id: String,
+    /// RFC 3339
+    pub(super) started: String,
+    /// One sentence.
+    pub(super) fault: String,
+    /// The cluster that has the fault.
+    pub(super) cluster: String,
+    /// The command that repeats the drill.
+    pub(super) command: String,
+    /// NAMESPACE/NAME
+    pub(super) service: String,
+    /// CLUSTER/NODE that has called the service.
+    pub(super) source: String,
+    /// Calls per second.
+    pub(super) rate: u32,
+    /// Calls that were left out, because too many were open.
+    pub(super) skipped: u32,
+    pub(super) result: DrillResult,
+    /// Why the drill has ended early. Empty if it has not.
+    pub(super) message: String,
+    pub(super) budget: BudgetUse,
+    #[serde(flatten)]
+    pub(super) measurement: Measurement,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum DrillResult {
+    Passed,
+    /// More errors than `--max-errors` allows.
+    BudgetExceeded,
+    Interrupted,
+    Failed,
+}
+
+impl DrillResult {
+    pub(super) const fn text(self) -> &'static str {
+        match self {
+            Self::Passed => "passed",
+            Self::BudgetExceeded => "too many errors",
+            Self::Interrupted => "interrupted",
+            Self::Failed => "failed",
+        }
+    }
+
+    const fn tone(self) -> Tone {
+        match self {
+            Self::Passed => Tone::Good,
+            Self::Interrupted => Tone::Warning,
+            Self::BudgetExceeded | Self::Failed => Tone::Bad,
+        }
+    }
+}
+
+/// Errors since the start of the fault, and how many were allowed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct BudgetUse {
+    pub(super) max_percent: f64,
+    /// The same as a number of calls.
+    pub(super) max_errors: u32,
+    pub(super) errors: u32,
+    pub(super) calls: u32,
+}
+
+impl Report {
+    /// Returns `apiVersion` and `kind`.
+    pub(super) fn version() -> (String, String) {
+        (API_VERSION.to_owned(), KIND.to_owned())
+    }
+
+    /// Errors since the start of the fault by cause, the most frequent first.
+    pub(super) fn causes(&self) -> Vec<(Cause, u32)> {
+        let mut causes: BTreeMap<Cause, u32> = BTreeMap::new();
+        let phases = self.measurement.phases.iter().filter(|phase| phase.name != PhaseName::Baseline);
+        for (cause, count) in phases.flat_map(|phase| &phase.summary.causes) {
+            *causes.entry(*cause).or_default() += count;
+        }
+        let mut causes: Vec<_> = causes.into_iter().collect();
+        causes.sort_by_key(|(cause, count)| (std::cmp::Reverse(*count), *cause));
+        causes
+    }
+
+    /// Whether the traffic could move: it used the cluster with the fault before.
+    pub(super) fn had_traffic(&self) -> bool {
+        let before = self.measurement.phases.first();
+        before.is_some_and(|phase| phase.summary.clusters.contains_key(&self.cluster))
+    }
+
+    /// The result in a few lines.
+    pub(super) fn text(&self) -> String {
+        let BudgetUse { max_percent, errors, calls, .. } = self.budget;
+        let mark = match self.result {
+            DrillResult::Passed => Mark::Good,
+            DrillResult::Interrupted => Mark::Warning,
+            DrillResult::BudgetExceeded | DrillResult::Failed => Mark::Bad,
+        };
+        let mut text = format!(
+            "{mark} {}: {errors} of {calls} calls failed since the start of the fault, {}; the limit is {max_percent} %",
+            self.result.tone().paint(self.result.text()),
+            percent_text(percent(errors, calls)),
+        );
+        if !self.message.is_empty() {
+            let _ = write!(text, "\n  {}", escaped(&self.message));
+        }
+        for line in self.times() {
+            let _ = write!(text, "\n  {line}");
+        }
+        let causes = self.causes();
+        if !causes.is_empty() {
+            let causes: Vec<_> =
+                causes.iter().map(|(cause, count)| format!("{count} x {}", cause.text())).collect();
+            let _ = write!(text, "\n  errors: {}", causes.join(", "));
+        }
+        if self.skipped > 0 {
+            let _ = write!(text, "\n  {} calls were left out, because too many were open", self.skipped);
+        }
+        let rows: Vec<_> =
+            self.measurement.phases.iter().map(|phase| row(phase.name, &phase.summary)).collect();
+        let header = ["FAULT", "CALLS", "ERRORS", "P50", "P99", "ANSWERED BY"];
+        let _ = write!(text, "\n\n{}", table(&header, &rows));
+        text
+    }
+
+    /// Sentences about how fast the mesh has reacted.
+    pub(super) fn times(&self) -> Vec<String> {
+        let times = self.measurement.times;
+        let cluster = escaped(&self.cluster);
+        let mut lines = Vec::new();
+        if self.measurement.phases.len() < 2 {
+            return lines;
+        }
+        match times.detect_millis {
+            Some(millis) => lines.push(format!(
+                "time to detect: {}, until new connections avoided the fault",
+                seconds(millis)
+            )),
+            // Nothing had to be avoided, as with `--store-leader`.
+            None if self.had_traffic() && times.recover_millis == Some(0) => {}
+            None if self.had_traffic() => {
+                lines
+                    .push("time to detect: none, because new connections did not avoid the fault".to_owned());
+            }
+            None => lines.push(format!(
+                "cluster {cluster} had no connections before the fault, so that this drill shows no failover"
+            )),
+        }
+        match times.recover_millis {
+            Some(0) => lines.push("time to recover: none needed, because no call failed".to_owned()),
+            Some(millis) => {
+                lines.push(format!("time to recover: {}, until no call failed any more", seconds(millis)));
+            }
+            None => {
+                lines.push("time to recover: unknown, because calls failed until the fault ended".to_owned());
+            }
+        }
+        lines.extend(times.return_millis.map(|millis| {
+            format!("new connections returned {} after the end of the fault", seconds(millis))
+        }));
+        lines
+    }
+}
+
+fn row(name: PhaseName, summary: &Summary) -> Vec<String> {
+    vec![
+        name.text().to_owned(),
+        summary.calls.to_string(),
+        summary.errors.to_string(),
+        latency(summary.latency.p50_micros),
+        latency(summary.latency.p99_micros),
+        shares(&summary.clusters),
+    ]
+}
+
+pub(super) fn latency(micros: u64) -> String {
+    match micros {
+        0 => "-".to_owned(),
+        1..1_000_000 => format!("{}.{} ms", micros / 1000, micros % 1000 / 100),
+        _ => seconds(micros / 1000),
+    }
+}
+
+/// Seconds with one decimal place.
+pub(super) fn seconds(millis: u64) -> String {
+    let tenths = (millis + 50) / 100;
+    format!("{}.{} s", tenths / 10, tenths % 10)
+}
+
+/// A percentage with as many places as it needs.
+pub(super) fn percent_text(percent: f64) -> String {
+    if percent == 0.0 || percent >= 10.0 { format!("{percent:.0} %") } else { format!("{percent:.2} %") }
+}
+
+/// Returns the latencies of a phase. They are 0 without it.
+pub(super) fn latency_of(report: &Report, name: PhaseName) -> Latency {
+    let phase = report.measurement.phases.iter().find(|phase| phase.name == name);
+    phase.map(|phase| phase.summary.latency).unwrap_or_default()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::super::measure::measure;
+    use super::super::measure::tests::{killed, phases};
+    use super::*;
+
+    /// The report of a drill that kills cluster b.
+    pub(in super::super) fn report() -> Report {
+        let (api_version, kind) = Report::version();
+        Report {
+            api_version,
+            kind,
+            id: "2026-11-20-3".to_owned(),
+            started: "2026-11-20T15:04:05Z".to_owned(),
+            fault: "cluster b is unreachable for all others".to_owned(),
+            cluster: "b".to_owned(),
+            command: "clusterctl drill run --kill b --service shop/cart".to_owned(),
+            service: "shop/cart".to_owned(),
+            source: "a/a1".to_owned(),
+            rate: 100,
+            skipped: 0,
+            result: DrillResult::BudgetExceeded,
+            message: String::new(),
+            budget: BudgetUse { max_percent: 1.0, max_errors: 20, errors: 35, calls: 2000 },
+            measurement: measure(&killed(), phases(10_000, 20_000, 30_000), Some("b")),
+        }
+    }
+
+    #[test]
+    fn a_report_has_a_text_and_survives_json() {
+        let report = report();
+        let text = landbridge_output::strip_colors(&report.text());
+        for expected in [
+            "too many errors: 35 of 2000 calls failed since the start of the fault, 1.75 %; the limit is 1 %",
+            "time to detect: 0.7 s",
+            "time to recover: 1.7 s",
+            "returned 3.0 s after",
+            "35 x timeout",
+            "before  1000   0       4.0 ms  6.0 ms  a 50 %, b 50 %",
+        ] {
+            assert!(text.contains(expected), "{expected:?} is missing in\n{text}");
+        }
+        let json = serde_json::to_string(&report).unwrap();
+        assert_eq!(serde_json::from_str::<Report>(&json).unwrap(), report);
+    }
+}

@@ -1,0 +1,205 @@
+//! `clusterctl events`: prints what changes in the health of clusters, while it happens.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use k8s_openapi::jiff::Timestamp;
+use landbridge_apiserver_api::v1::FailoverStatus;
+use landbridge_output::{Format, Mark, escaped, print_line};
+use serde::Serialize;
+use tokio::time::sleep;
+
+use crate::commands::services::shares;
+use crate::runtime;
+use crate::terminal::reading::{Answers, Asking, SUMMARY};
+
+/// Print what changes in the health of clusters, until Ctrl-C
+///
+/// Reports problems when they begin and end, and connections that move to another cluster. `clusterctl status` shows the state now.
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  clusterctl events\n  clusterctl events a -o json | jq 'select(.code == \"M0306\")'"
+)]
+pub(crate) struct Events {
+    #[command(flatten)]
+    asking: Asking,
+    /// Output format
+    ///
+    /// Each event is a document of its own. In JSON, it has one line.
+    #[arg(short, long, value_parser = Format::without_columns(), default_value = "table", value_name = "FORMAT")]
+    output: Format,
+}
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Code of a cluster that does not respond.
+const UNREACHABLE: &str = "M0501";
+/// Lines for events of one kind at the same time. A node that is down causes one for each of the others.
+const MAX_OF_A_KIND: usize = 3;
+
+/// What holds for a cluster, by an identification that stays the same while numbers in the text change.
+type State = BTreeMap<Key, String>;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    cluster: String,
+    /// Code of the check that has failed. Empty for a failover.
+    code: String,
+    subject: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Event {
+    cluster: String,
+    /// Empty for a failover.
+    code: String,
+    change: Change,
+    message: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+enum Change {
+    Begins,
+    Ends,
+}
+
+/// The document for programs.
+#[derive(Serialize)]
+struct Dated<'a> {
+    time: String,
+    #[serde(flatten)]
+    event: &'a Event,
+}
+
+impl Events {
+    pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
+        runtime()?.block_on(async {
+            let mut before = State::new();
+            loop {
+                let answers = self.asking.ask(SUMMARY).await?;
+                let now = state(&answers, &before);
+                self.print(&changes(&before, &now))?;
+                before = now;
+                sleep(INTERVAL).await;
+            }
+        })
+    }
+
+    fn print(&self, events: &[Event]) -> anyhow::Result<()> {
+        let time = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+        if !self.output.is_for_people() {
+            let format = if self.output == Format::Json { Format::Ndjson } else { self.output };
+            let separator = if format == Format::Yaml { "---\n" } else { "" };
+            return events.iter().try_for_each(|event| {
+                let document = format.document(&Dated { time: time.clone(), event })?;
+                print_line(format_args!("{separator}{}", document.unwrap_or_default()))
+            });
+        }
+        let same_kind = |one: &Event, next: &Event| {
+            (&one.cluster, &one.code, one.change) == (&next.cluster, &next.code, next.change)
+        };
+        for events in events.chunk_by(same_kind) {
+            for Event { cluster, change, message, .. } in events.iter().take(MAX_OF_A_KIND) {
+                let mark = if *change == Change::Ends { Mark::Good } else { Mark::Bad };
+                let over = if *change == Change::Ends { "over: " } else { "" };
+                print_line(format_args!("{time} {mark} {}: {over}{}", escaped(cluster), escaped(message)))?;
+            }
+            if let Some(more @ 1..) = events.len().checked_sub(MAX_OF_A_KIND) {
+                print_line(format_args!("{time}   and {more} more like this"))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Collects what holds now. A cluster that does not respond keeps what held before.
+fn state(answers: &Answers, before: &State) -> State {
+    let key = |cluster: &str, code: &str, subject: &str| Key {
+        cluster: cluster.to_owned(),
+        code: code.to_owned(),
+        subject: subject.to_owned(),
+    };
+    let mut state = State::new();
+    for status in &answers.clusters {
+        for (code, problem) in status.problem_codes.iter().zip(&status.problems) {
+            state.insert(key(&status.cluster, code, &without_digits(problem)), problem.clone());
+        }
+        for FailoverStatus { service, shares: found, reason, .. } in &status.failovers {
+            let found = shares(&found.iter().map(|(name, share)| (name.clone(), *share)).collect());
+            let text = format!("new connections to {service} go to {found}: {reason}");
+            state.insert(key(&status.cluster, "", &format!("{service} {found}")), text);
+        }
+    }
+    if !answers.unreachable.is_empty() {
+        // The names of silent clusters are those of the configuration, which may be others than in `before`.
+        let has_answered = |name: &str| answers.clusters.iter().any(|status| status.cluster == name);
+        let kept = before.iter().filter(|(key, _)| key.code != UNREACHABLE && !has_answered(&key.cluster));
+        state.extend(kept.map(|(key, text)| (key.clone(), text.clone())));
+    }
+    for unreachable in &answers.unreachable {
+        state.insert(key(&unreachable.name, UNREACHABLE, ""), unreachable.reason.clone());
+    }
+    state
+}
+
+/// Numbers such as the age of a problem change all the time. Names keep their numbers, because a letter stands before them.
+fn without_digits(text: &str) -> String {
+    let is_number = |word: &&str| word.starts_with(|char: char| char.is_ascii_digit());
+    text.split(' ').filter(|word| !is_number(word)).collect::<Vec<_>>().join(" ")
+}
+
+fn changes(before: &State, now: &State) -> Vec<Event> {
+    let event = |change, (key, text): (&Key, &String)| Event {
+        cluster: key.cluster.clone(),
+        code: key.code.clone(),
+        change,
+        message: text.clone(),
+    };
+    let ended = before.iter().filter(|(key, _)| !now.contains_key(key));
+    let begun = now.iter().filter(|(key, _)| !before.contains_key(key));
+    let ended = ended.map(|entry| event(Change::Ends, entry));
+    ended.chain(begun.map(|entry| event(Change::Begins, entry))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_apiserver_api::v1::GetStatusResponse;
+
+    use super::*;
+    use crate::terminal::reading::Unreachable;
+
+    fn answers(problems: &[&str]) -> Answers {
+        let status = GetStatusResponse {
+            cluster: "a".to_owned(),
+            problems: problems.iter().map(|problem| (*problem).to_owned()).collect(),
+            problem_codes: problems.iter().map(|_| "M0401".to_owned()).collect(),
+            ..GetStatusResponse::default()
+        };
+        Answers { clusters: vec![status], ..Answers::default() }
+    }
+
+    #[test]
+    fn a_problem_begins_and_ends_once() {
+        let texts = |before: &State, now: &State| {
+            let changes = changes(before, now).into_iter();
+            changes.map(|event| format!("{:?} {}", event.change, event.message)).collect::<Vec<_>>()
+        };
+        let none = state(&answers(&[]), &State::new());
+        let first = state(&answers(&["no response from b1 for 3 s"]), &none);
+        assert_eq!(texts(&none, &first), ["Begins no response from b1 for 3 s"]);
+        let later = state(&answers(&["no response from b1 for 4 s"]), &first);
+        assert_eq!(texts(&first, &later), [""; 0]);
+        let other = state(&answers(&["no response from b2 for 1 s"]), &later);
+        assert_eq!(texts(&later, &other).len(), 2);
+
+        // While the cluster does not respond, it is unknown whether its problems are over.
+        let silent = Unreachable { name: "admin@a".to_owned(), reason: "a is down".to_owned() };
+        let silent = Answers { unreachable: vec![silent], ..Answers::default() };
+        let silent = state(&silent, &later);
+        assert_eq!(texts(&later, &silent), ["Begins a is down"]);
+        assert_eq!(texts(&silent, &none).len(), 2);
+    }
+}

@@ -1,0 +1,156 @@
+//! `clusterctl forward`: gives programs on this machine access to a cluster's APIs.
+
+use std::io::{self, ErrorKind};
+use std::os::unix::net::UnixStream as BlockingStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, path};
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use landbridge_output::{escaped, print_line};
+use tokio::io::copy_bidirectional;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::client::admin::{Connection, Target};
+use crate::client::contexts::{Access, Contexts};
+use crate::runtime;
+
+/// Connections at the same time. Further ones wait.
+const MAX_CONNECTIONS: usize = 100;
+/// Pause after a failure to accept a connection, such as for lack of file descriptors.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Forward the flow relay of a cluster to a Unix socket on this machine, for Hubble's command line
+///
+/// The socket also has the admin API, so only its owner can open it. It is removed when the command ends.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Forward {
+    /// A context of the kubeconfig, or a name in the configuration
+    #[arg(value_name = "CLUSTER")]
+    cluster: String,
+    /// Where to create the socket
+    #[arg(value_name = "PATH")]
+    socket: PathBuf,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # Use Hubble's command line with the cluster of a kubeconfig
+  clusterctl forward paris /tmp/paris.sock &
+  hubble observe --server unix:///tmp/paris.sock --follow";
+
+/// Removes the socket at the end.
+struct Socket<'a>(&'a Path);
+
+impl Drop for Socket<'_> {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(self.0);
+    }
+}
+
+impl Forward {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
+        let context = self.contexts.find(&self.cluster)?;
+        let socket = path::absolute(&self.socket).context("PATH")?;
+        let shown = escaped(&socket.display().to_string());
+        runtime()?.block_on(async {
+            let ended = ended()?;
+            let target = Target::find(&context.access).await?;
+            // An error is clearer now than at the first use.
+            let unreachable = || format!("cluster {} does not respond at {}", context.name, context.access);
+            drop(target.connect().await.with_context(unreachable)?);
+            remove_unused(&socket)?;
+            let listener = listen(&socket).with_context(|| format!("cannot create the socket {shown}"))?;
+            let _socket = Socket(&socket);
+            print_line(format_args!(
+                "forwarding {} to unix://{shown}, until Ctrl-C",
+                escaped(&context.name)
+            ))?;
+            tokio::select! {
+                never = forward(&listener, &target, &context.access) => never,
+                () = ended => Ok(()),
+            }
+        })
+    }
+}
+
+/// Returns a future that completes when this process should end.
+fn ended() -> io::Result<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+        }
+    })
+}
+
+/// Deletes the socket of a process that was killed.
+fn remove_unused(path: &Path) -> anyhow::Result<()> {
+    let shown = path.display();
+    match BlockingStream::connect(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused && is_socket(path) => {
+            fs::remove_file(path).with_context(|| format!("cannot replace the unused socket {shown}"))
+        }
+        Ok(_) => bail!("another program serves {shown}: end it, or use another path"),
+        Err(_) if path.exists() => bail!("{shown} exists: delete it, or use another path"),
+        Err(error) => Err(error).with_context(|| format!("cannot create the socket {shown}")),
+    }
+}
+
+fn is_socket(path: &Path) -> bool {
+    use std::os::unix::fs::FileTypeExt as _;
+    fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket())
+}
+
+/// Creates a socket that only its owner can open.
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    let before = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));
+    let listener = UnixListener::bind(path);
+    rustix::process::umask(before);
+    listener
+}
+
+/// Forwards connections. Never returns.
+async fn forward(listener: &UnixListener, target: &Target, access: &Access) -> ! {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+                Ok((client, _)) => drop(connections.spawn(serve(client, target.clone(), access.clone()))),
+                Err(error) => {
+                    eprintln!("cannot accept a connection, retrying: {error}");
+                    sleep(RETRY_INTERVAL).await;
+                }
+            },
+            Some(_) = connections.join_next() => {}
+        }
+    }
+}
+
+async fn serve(mut client: UnixStream, target: Target, access: Access) {
+    match connect(&target, &access).await {
+        // Either side may end the connection at any time.
+        Ok(mut server) => drop(copy_bidirectional(&mut client, &mut server).await),
+        Err(error) => eprintln!("cannot connect to the cluster: {}", escaped(&format!("{error:#}"))),
+    }
+}
+
+async fn connect(target: &Target, access: &Access) -> anyhow::Result<Box<dyn Connection>> {
+    if let Ok(connection) = target.connect().await {
+        return Ok(connection);
+    }
+    // Another pod may run the apiserver by now.
+    Ok(Target::find(access).await?.connect().await?)
+}

@@ -1,0 +1,393 @@
+//! `clusterctl install`, `upgrade` and `uninstall`: Landbridge on a Kubernetes cluster.
+//!
+//! ```text
+//! facts of the cluster ─┐
+//! installed values ─────┼─► values ─► preflight ─► objects of the chart ─► node checks ─► apply ─► wait
+//! --values, --set ──────┘
+//! ```
+//!
+//! Each step can be repeated. After an interruption, the same command finishes the work.
+
+mod chart;
+mod facts;
+mod node_checks;
+mod objects;
+mod preflight;
+mod rollout;
+mod template;
+mod uninstall;
+mod values;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use kube::api::{DeleteParams, DynamicObject};
+use kube::{Api, Client, ResourceExt};
+use landbridge_output::{Mark, escaped, print_line};
+use serde_json::{Value, json};
+
+use self::chart::MANAGED_BY;
+use self::facts::{Facts, OldPod, VALUES, installation_data};
+use self::objects::{Change, apply, check_kinds, delete, describe, is_kind};
+use self::rollout::{Goal, LeftOut, delete_lost_apiservers, is_stuck, wait_for};
+pub(crate) use self::uninstall::Uninstall;
+use self::values::Values;
+use crate::client::kubernetes::{Connection, api_error, connect};
+use crate::runtime;
+
+/// The cluster, and the namespace for Landbridge.
+#[derive(Args, Debug)]
+struct Target {
+    /// Context of the kubeconfig [default: its current context]
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
+    /// Kubeconfig [default: KUBECONFIG or ~/.kube/config]
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// Namespace of Landbridge
+    #[arg(long, value_name = "NAME", default_value = "landbridge-system")]
+    namespace: String,
+}
+
+impl Target {
+    async fn connect(&self) -> anyhow::Result<Connection> {
+        connect(self.kubeconfig.as_deref(), self.context.as_deref()).await
+    }
+}
+
+/// Settings of the installation.
+#[derive(Args, Debug)]
+struct Settings {
+    /// Set a value of the Helm chart (repeatable, or separated by commas). It wins over --values
+    ///
+    /// `clusterctl install --show-values` lists all values.
+    #[arg(long, value_name = "NAME=VALUE")]
+    set: Vec<String>,
+    /// YAML file with values of the Helm chart (repeatable, the last file wins)
+    #[arg(short = 'f', long, value_name = "FILE")]
+    values: Vec<PathBuf>,
+    /// Print which objects would change, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Wait until the agents run and Kubernetes reports all nodes as Ready
+    #[arg(long)]
+    wait: bool,
+    /// Continue even if the checks find problems, and start no pods for checks
+    #[arg(long)]
+    ignore_problems: bool,
+    /// Longest time for the checks and --wait together. If it ends during --wait, Kubernetes continues without clusterctl
+    #[arg(long, value_name = "TIME", default_value = "5m")]
+    timeout: humantime::Duration,
+}
+
+/// Install Landbridge on a Kubernetes cluster
+///
+/// It becomes the network for pods, and replaces kube-proxy. Run the command again to finish an interrupted
+/// installation.
+///
+/// Before it changes anything, the command looks for other networks for pods, kube-proxy, versions of
+/// Kubernetes and Linux that are too old, and nodes with addresses in the range for pods. Then a short-lived
+/// pod on each node checks the image, the kernel, and that no other network has left something in the way.
+///
+/// Afterwards, `clusterctl status` and `clusterctl connect` find the cluster by its context in the kubeconfig.
+#[derive(Args, Debug)]
+#[command(after_help = INSTALL_EXAMPLES)]
+pub(crate) struct Install {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    settings: Settings,
+    /// Print the manifests, for example for Git. Does not connect to the cluster
+    #[arg(long, conflicts_with_all = ["dry_run", "wait"])]
+    print: bool,
+    /// Print all values of the Helm chart, with their meaning and defaults
+    #[arg(long, exclusive = true)]
+    show_values: bool,
+    /// Delete kube-proxy, aws-node and kindnet first, and restart the pods of the old network afterwards
+    ///
+    /// It restarts all of them at once. Other networks need steps on the nodes, which the checks explain.
+    #[arg(long, requires = "wait", conflicts_with = "dry_run")]
+    remove_others: bool,
+}
+
+const INSTALL_EXAMPLES: &str = "\
+Examples:
+  # Install Landbridge on the cluster of the current context
+  clusterctl install --wait --set cluster.name=paris,cluster.id=1
+
+  # Print the manifests. The command cannot ask the cluster, so it needs the node for the apiserver and its
+  # address, the address of the Kubernetes API, and the range of pod addresses
+  clusterctl install --print --set cluster.name=paris,cluster.id=1 \\
+    --set apiserver.node=node-1,apiserver.address=192.0.2.7,k8sServiceHost=192.0.2.7 \\
+    --set ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
+
+/// Change the version or the values of Landbridge on a Kubernetes cluster
+///
+/// The cluster gets the version of this program. Values that are not given stay as they are.
+///
+/// It has the same checks as `install`. All nodes load a new image before any agent restarts.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example:
+  clusterctl upgrade --wait --set policyAuditMode=true")]
+pub(crate) struct Upgrade {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+impl Install {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
+        if self.show_values {
+            return print_line(values::DEFAULTS.trim_end());
+        }
+        if self.print {
+            let given = values::read(&self.settings.values, &self.settings.set)?;
+            return print(&Values::new(&[given])?, &self.target.namespace);
+        }
+        let mode = if self.remove_others { Mode::Replace } else { Mode::Install };
+        runtime()?.block_on(deploy(&self.target, &self.settings, mode))
+    }
+}
+
+impl Upgrade {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
+        runtime()?.block_on(deploy(&self.target, &self.settings, Mode::Upgrade))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Install,
+    /// Installs, and removes other networks.
+    Replace,
+    Upgrade,
+}
+
+async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Result<()> {
+    let given = values::read(&settings.values, &settings.set)?;
+    let Connection { client, server, .. } = target.connect().await?;
+    let (namespace, deadline) = (&target.namespace, Instant::now() + *settings.timeout);
+    let mut facts = Facts::gather(&client, server, namespace).await?;
+    preflight::check_installed(&facts, namespace, settings.ignore_problems)?;
+    ensure!(
+        mode != Mode::Upgrade || facts.installed.is_some(),
+        "clusterctl has not installed Landbridge in namespace {namespace}: use clusterctl install"
+    );
+    let others = if mode == Mode::Replace { preflight::removable(&facts) } else { Vec::new() };
+    for (_, name) in &others {
+        facts.daemon_sets.remove(name);
+    }
+    let mut values = Values::new(&[facts.values(), facts.installed_layer(), given])?;
+    values.check()?;
+    facts.choose_nodes(&mut values)?;
+    if let Some(installed) = &facts.installed {
+        values.check_change(installed)?;
+    }
+    let refuse = |problems: &[String]| {
+        for problem in problems {
+            print_line(format_args!("{} {}", Mark::Bad, escaped(problem)))?;
+        }
+        ensure!(
+            problems.is_empty() || settings.ignore_problems,
+            "nothing was changed; remove what is in the way, or add --ignore-problems"
+        );
+        anyhow::Ok(())
+    };
+    let problems = if mode == Mode::Upgrade { preflight::new_problems } else { preflight::problems };
+    refuse(&problems(&facts, &values))?;
+
+    let mut objects = all_objects(&values, namespace, &facts.old_pods)?;
+    check_kinds(&client, &objects).await?;
+    if !settings.dry_run {
+        finish_deletion(&client, namespace, deadline).await?;
+    }
+    if owner(&client, namespace).await? == Owner::User {
+        objects[0].labels_mut().remove(MANAGED_BY.0);
+    }
+    if !settings.dry_run && !settings.ignore_problems {
+        refuse(&node_checks::problems(&client, &facts, &objects, deadline).await?)?;
+    }
+    let rollout = Rollout { client: &client, namespace, dry_run: settings.dry_run, deadline };
+    rollout.apply(&objects, values.apiserver.replicas, &others).await?;
+    rollout.delete_former(&objects, facts.installed.as_ref()).await?;
+    if settings.dry_run {
+        return print_line("nothing was changed (--dry-run)");
+    }
+    if settings.wait {
+        let LeftOut { lost, without_agent } = wait_for(&client, namespace, Goal::Running, deadline).await?;
+        let exceptions = [(lost, "do not respond"), (without_agent, "get no agent because of a taint")];
+        let exceptions = exceptions.into_iter().filter(|(nodes, _)| !nodes.is_empty());
+        let exceptions: Vec<_> = exceptions
+            .map(|(nodes, why)| format!(", except those that {why}: {}", nodes.join(", ")))
+            .collect();
+        let mark = if exceptions.is_empty() { Mark::Good } else { Mark::Warning };
+        print_line(format_args!("{mark} all nodes are Ready{}", exceptions.concat()))?;
+    }
+    if facts.old_pods.is_empty() {
+        return Ok(());
+    }
+    replace_pods(&client, &facts.old_pods, mode == Mode::Replace).await
+}
+
+/// Deletes pods that have their address from another network, or says how to do it. Their controllers create new
+/// ones.
+async fn replace_pods(client: &Client, pods: &[OldPod], delete: bool) -> anyhow::Result<()> {
+    if !delete {
+        print_line("These pods are older than this installation and need a restart to get a network:")?;
+        let mut by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for OldPod { namespace, name, .. } in pods {
+            by_namespace.entry(namespace).or_default().push(name);
+        }
+        for (namespace, names) in by_namespace {
+            print_line(format_args!("  kubectl delete pod --namespace {namespace} {}", names.join(" ")))?;
+        }
+        return Ok(());
+    }
+    for OldPod { namespace, name, .. } in pods {
+        let api = Api::<Pod>::namespaced(client.clone(), namespace);
+        let has_controller = api
+            .get_opt(name)
+            .await
+            .map_err(api_error)?
+            .is_some_and(|pod| pod.owner_references().iter().any(|owner| owner.controller == Some(true)));
+        if has_controller {
+            api.delete_opt(name, &DeleteParams::default()).await.map_err(api_error)?;
+            print_line(format_args!("restarted  Pod {namespace}/{name}"))?;
+        } else {
+            print_line(format_args!(
+                "{} Pod {namespace}/{name} has its address from another network, and no controller that would create it \
+                 again: do that yourself",
+                Mark::Bad
+            ))?;
+        }
+    }
+    Ok(())
+}
+
+/// Changes the objects of an installation.
+struct Rollout<'a> {
+    client: &'a Client,
+    namespace: &'a str,
+    dry_run: bool,
+    deadline: Instant,
+}
+
+impl Rollout<'_> {
+    /// Applies all objects. Deletes the `DaemonSet`s of `others` as late as possible, when only the agents are missing.
+    async fn apply(
+        &self,
+        objects: &[DynamicObject],
+        replicas: u8,
+        others: &[(String, String)],
+    ) -> anyhow::Result<()> {
+        let Self { client, namespace, dry_run, deadline } = *self;
+        if !dry_run {
+            delete_lost_apiservers(client, namespace, false).await?;
+        }
+        for object in objects {
+            if !dry_run
+                && replicas > 1
+                && is_kind(object, "Deployment")
+                && is_stuck(client, namespace).await?
+                && apply(client, object, true).await? == Change::Changed
+            {
+                delete_lost_apiservers(client, namespace, true).await?;
+                // The data stay on the nodes.
+                delete(client, object, deadline).await?;
+            }
+            for (namespace, name) in others.iter().filter(|_| is_kind(object, "DaemonSet")) {
+                let daemon_sets = Api::<DaemonSet>::namespaced(client.clone(), namespace);
+                daemon_sets.delete_opt(name, &DeleteParams::default()).await.map_err(api_error)?;
+                print_line(format_args!("deleted    DaemonSet {namespace}/{name}"))?;
+            }
+            let change = apply(client, object, dry_run).await?;
+            print_line(format_args!("{change:<9}  {}", describe(object)))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the objects that only the `installed` values have.
+    async fn delete_former(
+        &self,
+        objects: &[DynamicObject],
+        installed: Option<&Value>,
+    ) -> anyhow::Result<()> {
+        let is_current = |object: &DynamicObject| objects.iter().any(|new| describe(new) == describe(object));
+        // Those of an interrupted installation may be incomplete.
+        let former = installed.and_then(|installed| Values::new(std::slice::from_ref(installed)).ok());
+        let former =
+            former.and_then(|former| chart::objects(&former, self.namespace).ok()).unwrap_or_default();
+        for object in former.iter().filter(|object| !is_current(object)) {
+            if self.dry_run || delete(self.client, object, self.deadline).await? {
+                print_line(format_args!("deleted    {}", describe(object)))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns all objects of an installation. The first one is its namespace.
+fn all_objects(values: &Values, namespace: &str, old_pods: &[OldPod]) -> anyhow::Result<Vec<DynamicObject>> {
+    let mut objects = chart::prerequisites(namespace)?;
+    objects.push(values_object(values, namespace, old_pods)?);
+    objects.extend(chart::objects(values, namespace)?);
+    Ok(objects)
+}
+
+/// Returns the `ConfigMap` with which later commands continue.
+fn values_object(values: &Values, namespace: &str, old_pods: &[OldPod]) -> anyhow::Result<DynamicObject> {
+    let object = json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": VALUES, "namespace": namespace, "labels": {"app.kubernetes.io/part-of": "landbridge"}},
+        "data": installation_data(values, old_pods)?,
+    });
+    Ok(serde_json::from_value(object)?)
+}
+
+/// Who has created a namespace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Owner {
+    /// There is no such namespace.
+    None,
+    Clusterctl,
+    User,
+}
+
+async fn owner(client: &Client, namespace: &str) -> anyhow::Result<Owner> {
+    let found = Api::<Namespace>::all(client.clone()).get_opt(namespace).await.map_err(api_error)?;
+    Ok(match found.filter(|found| found.metadata.deletion_timestamp.is_none()) {
+        None => Owner::None,
+        Some(found) if found.labels().get(MANAGED_BY.0).is_some_and(|by| by == MANAGED_BY.1) => {
+            Owner::Clusterctl
+        }
+        Some(_) => Owner::User,
+    })
+}
+
+/// Waits until the namespace is gone, if it is being deleted. Until then, Kubernetes creates nothing in it.
+async fn finish_deletion(client: &Client, namespace: &str, deadline: Instant) -> anyhow::Result<()> {
+    let found = Api::<Namespace>::all(client.clone()).get_opt(namespace).await.map_err(api_error)?;
+    if found.is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
+        delete(client, &chart::prerequisites(namespace)?[0], deadline).await?;
+    }
+    Ok(())
+}
+
+/// Prints all objects as YAML documents.
+fn print(values: &Values, namespace: &str) -> anyhow::Result<()> {
+    values.check()?;
+    for object in &all_objects(values, namespace, &[])? {
+        let yaml =
+            serde_saphyr::to_string(object).with_context(|| format!("cannot print {}", describe(object)))?;
+        print_line(format_args!("---\n{}", yaml.trim_end()))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,168 @@
+//! The Helm chart in `deploy/chart`, which this program contains.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context as _;
+use kube::api::DynamicObject;
+use serde_json::{Value, json};
+
+use super::template::render;
+use super::values::Values;
+
+const TEMPLATES: [(&str, &str); 3] = [
+    ("apiserver.yaml", include_str!("../../../../deploy/chart/templates/apiserver.yaml")),
+    ("agent.yaml", include_str!("../../../../deploy/chart/templates/agent.yaml")),
+    ("monitoring.yaml", include_str!("../../../../deploy/chart/templates/monitoring.yaml")),
+];
+/// Files that the templates insert, by their path in the chart.
+const FILES: [(&str, &str); 3] = [
+    ("monitoring/alerts.yaml", include_str!("../../../../deploy/chart/monitoring/alerts.yaml")),
+    ("monitoring/mesh.json", include_str!("../../../../deploy/chart/monitoring/mesh.json")),
+    ("monitoring/flows.json", include_str!("../../../../deploy/chart/monitoring/flows.json")),
+];
+const CRDS: [&str; 2] = [
+    include_str!("../../../../deploy/crds/landbridge.io_meshpeers.yaml"),
+    include_str!("../../../../deploy/crds/landbridge.io_globalservicepolicies.yaml"),
+];
+
+/// Returns all objects of the chart, in the order in which they are applied.
+///
+/// # Errors
+/// If a required value is missing.
+pub(super) fn objects(values: &Values, namespace: &str) -> anyhow::Result<Vec<DynamicObject>> {
+    let context = json!({
+        "Values": values,
+        "Release": {"Namespace": namespace},
+        "Chart": {"AppVersion": env!("CARGO_PKG_VERSION")},
+        "Files": BTreeMap::from(FILES),
+    });
+    let mut objects = Vec::new();
+    for (name, template) in TEMPLATES {
+        let text = render(template, &context).with_context(|| format!("template {name} of the chart"))?;
+        for document in text.split("\n---\n").filter(|document| !document.trim().is_empty()) {
+            objects.push(parse(document).with_context(|| format!("template {name} of the chart"))?);
+        }
+    }
+    Ok(objects)
+}
+
+/// Label and value of a namespace that `install` has created, and `uninstall` may delete.
+pub(super) const MANAGED_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "clusterctl");
+
+/// Returns what the chart needs, and Helm installs differently: its namespace, and the kinds of Landbridge.
+///
+/// # Errors
+/// If a definition is invalid.
+pub(super) fn prerequisites(namespace: &str) -> anyhow::Result<Vec<DynamicObject>> {
+    let namespace = json!({
+        "apiVersion": "v1",
+        "kind": "Namespace",
+        "metadata": {
+            "name": namespace,
+            // The agents use the network of their node.
+            "labels": {
+                (MANAGED_BY.0): MANAGED_BY.1,
+                "app.kubernetes.io/part-of": "landbridge",
+                "pod-security.kubernetes.io/enforce": "privileged",
+            },
+        },
+    });
+    let crds = CRDS.iter().map(|crd| parse(crd));
+    [Ok(serde_json::from_value(namespace)?)].into_iter().chain(crds).collect()
+}
+
+fn parse(text: &str) -> anyhow::Result<DynamicObject> {
+    let value: Value = serde_saphyr::from_str(text).map_err(|error| anyhow::anyhow!("{error}"))?;
+    Ok(serde_json::from_value(value)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use clap::CommandFactory as _;
+    use kube::ResourceExt;
+    use landbridge_apiserver_api::checks;
+
+    use super::*;
+    use crate::commands::install::values;
+
+    fn rendered(assignments: &str) -> Vec<DynamicObject> {
+        let complete = "cluster.name=a,cluster.id=1,apiserver.node=a1,apiserver.address=192.0.2.1,k8sServiceHost=api,\
+                        ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
+        let given = values::read(&[], &[complete.to_owned(), assignments.to_owned()]).unwrap();
+        objects(&Values::new(&[given]).unwrap(), "landbridge-system").unwrap()
+    }
+
+    /// Returns the environment variables of the agent's container.
+    fn agent_variables(objects: &[DynamicObject]) -> BTreeSet<String> {
+        let agent =
+            objects.iter().find(|object| super::super::objects::describe(object).starts_with("DaemonSet"));
+        let variables = &agent.unwrap().data["spec"]["template"]["spec"]["containers"][0]["env"];
+        variables
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|variable| variable["name"].as_str().unwrap().to_owned())
+            .collect()
+    }
+
+    #[test]
+    fn the_chart_has_the_same_objects_for_cleanup() {
+        let (normal, cleanup) = (rendered("devices=eth0"), rendered("cleanup=true"));
+        let names = |objects: &[DynamicObject]| objects.iter().map(ResourceExt::name_any).collect::<Vec<_>>();
+        assert_eq!(names(&normal), names(&cleanup));
+        assert!(agent_variables(&normal).contains("LANDBRIDGE_AGENT_NODE"));
+        assert_eq!(agent_variables(&cleanup).len(), 2);
+    }
+
+    #[test]
+    fn each_alert_has_a_next_step_and_a_section_in_the_documents() {
+        let objects =
+            rendered("prometheus.prometheusRule.enabled=true,prometheus.prometheusRule.labels.release=x");
+        let rule = objects.last().unwrap();
+        assert_eq!(rule.labels()["release"], "x");
+        let groups = rule.data["spec"]["groups"].as_array().unwrap();
+        let alerts: Vec<_> = groups.iter().flat_map(|group| group["rules"].as_array().unwrap()).collect();
+        assert!(alerts.len() > 10, "{alerts:?}");
+        let documents = include_str!("../../../../docs/alerts.md");
+        for alert in alerts {
+            let name = alert["alert"].as_str().unwrap();
+            assert!(documents.contains(&format!("\n### {name}\n")), "docs/alerts.md has no section {name}");
+            let notes = &alert["annotations"];
+            assert_eq!(notes["runbook"], format!("docs/alerts.md#{}", name.to_lowercase()));
+            assert!(notes["summary"].is_string(), "{name}");
+            let severity = alert["labels"]["severity"].as_str().unwrap();
+            assert!(["critical", "warning", "info"].contains(&severity), "{name}: {severity}");
+            let command: Vec<_> = notes["command"].as_str().unwrap().split(' ').collect();
+            match command[..] {
+                ["clusterctl", "explain", code] if code.starts_with('M') => {
+                    assert!(checks::find(code).is_some(), "{name}: {code}");
+                }
+                ["clusterctl", name, ..] => {
+                    assert!(crate::Args::command().find_subcommand(name).is_some(), "{name}");
+                }
+                _ => panic!("{name}: {command:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn addresses_are_ipv6_in_a_cluster_without_ipv4() {
+        let ipv6 = "apiserver.address=fd30::1,ipam.operator.clusterPoolIPv4PodCIDRList={},\
+                    ipam.operator.clusterPoolIPv6PodCIDRList={fd10:1::/56}";
+        let text = serde_json::to_string(&rendered(ipv6)).unwrap();
+        for expected in ["a1=https://[fd30::1]:2480", "https://[fd30::1]:2390", "[::]:2479", ",[::]:9962"] {
+            assert!(text.contains(expected), "{expected}: {text}");
+        }
+        assert!(!text.contains("0.0.0.0"), "{text}");
+    }
+
+    #[test]
+    fn the_chart_has_the_version_of_this_program() {
+        let chart = include_str!("../../../../deploy/chart/Chart.yaml");
+        for field in ["version", "appVersion"] {
+            assert!(chart.contains(&format!("\n{field}: {}\n", env!("CARGO_PKG_VERSION"))), "{field}");
+        }
+    }
+}

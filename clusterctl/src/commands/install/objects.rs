@@ -1,0 +1,196 @@
+//! Reads and writes objects of a Kubernetes cluster.
+
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use k8s_openapi::api::core::v1::Namespace;
+use kube::api::{
+    ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PostParams, PropagationPolicy,
+};
+use kube::core::GroupVersionKind;
+use kube::{Api, Client, Error, ResourceExt};
+use tokio::time::sleep;
+
+use super::rollout::release_lost_pods;
+use crate::client::kubernetes::api_error;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The name with which Kubernetes records who wrote a field.
+const FIELD_MANAGER: &str = "clusterctl";
+
+/// What applying an object has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    Created,
+    Changed,
+    Unchanged,
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Created => "created",
+            Self::Changed => "changed",
+            Self::Unchanged => "unchanged",
+        })
+    }
+}
+
+/// Returns the kind and name of an object, for people.
+pub(super) fn describe(object: &DynamicObject) -> String {
+    let kind = object.types.as_ref().map(|types| types.kind.as_str()).unwrap_or_default();
+    let namespace = object.namespace().map(|namespace| namespace + "/").unwrap_or_default();
+    format!("{kind} {namespace}{}", object.name_any())
+}
+
+pub(super) fn is_kind(object: &DynamicObject, kind: &str) -> bool {
+    object.types.as_ref().is_some_and(|types| types.kind == kind)
+}
+
+fn api(client: &Client, object: &DynamicObject) -> anyhow::Result<Api<DynamicObject>> {
+    let types = object.types.as_ref().context("an object has no kind")?;
+    let resource = ApiResource::from_gvk(&GroupVersionKind::try_from(types)?);
+    Ok(match object.namespace() {
+        Some(namespace) => Api::namespaced_with(client.clone(), &namespace, &resource),
+        None => Api::all_with(client.clone(), &resource),
+    })
+}
+
+/// Checks that the cluster has the kinds that other software defines.
+///
+/// # Errors
+/// The first object whose kind is missing.
+pub(super) async fn check_kinds(client: &Client, objects: &[DynamicObject]) -> anyhow::Result<()> {
+    const OPERATOR: &str = "monitoring.coreos.com";
+    let is_of_operator = |object: &&DynamicObject| {
+        object.types.as_ref().is_some_and(|types| types.api_version.starts_with(OPERATOR))
+    };
+    let Some(object) = objects.iter().find(is_of_operator) else { return Ok(()) };
+    let groups = client.list_api_groups().await.map_err(api_error)?;
+    if !groups.groups.iter().any(|group| group.name == OPERATOR) {
+        bail!(
+            "cannot create {}, because the cluster has no Prometheus Operator: install it first, or set \
+             prometheus.serviceMonitor.enabled=false,prometheus.prometheusRule.enabled=false",
+            describe(object)
+        );
+    }
+    Ok(())
+}
+
+/// Creates or changes an object by server-side apply. With `dry_run`, only finds out what would change.
+///
+/// # Errors
+/// If Kubernetes refuses it.
+pub(super) async fn apply(client: &Client, object: &DynamicObject, dry_run: bool) -> anyhow::Result<Change> {
+    let api = api(client, object)?;
+    let name = object.name_any();
+    let failed = |error| api_error(error).context(format!("cannot apply {}", describe(object)));
+    let current = api.get_opt(&name).await.map_err(failed)?;
+    let Some(current) = current else {
+        // Its namespace may not exist yet, so Kubernetes cannot try it.
+        if !dry_run {
+            patch(&api, object, false).await.map_err(failed)?;
+        }
+        return Ok(Change::Created);
+    };
+    let new = patch(&api, object, dry_run).await.map_err(failed)?;
+    let is_same = current.data == new.data
+        && current.metadata.labels == new.metadata.labels
+        && current.metadata.annotations == new.metadata.annotations;
+    Ok(if is_same { Change::Unchanged } else { Change::Changed })
+}
+
+async fn patch(
+    api: &Api<DynamicObject>,
+    object: &DynamicObject,
+    dry_run: bool,
+) -> Result<DynamicObject, Error> {
+    let params = PatchParams { dry_run, ..PatchParams::apply(FIELD_MANAGER).force() };
+    api.patch(&object.name_any(), &params, &Patch::Apply(object)).await
+}
+
+/// # Errors
+/// If Kubernetes refuses the request.
+pub(super) async fn exists(client: &Client, object: &DynamicObject) -> anyhow::Result<bool> {
+    Ok(api(client, object)?.get_metadata_opt(&object.name_any()).await.map_err(api_error)?.is_some())
+}
+
+/// Deletes an object and what belongs to it, and waits until it is gone. Returns whether it existed.
+///
+/// # Errors
+/// If Kubernetes refuses it, or it still exists at the deadline.
+pub(super) async fn delete(
+    client: &Client,
+    object: &DynamicObject,
+    deadline: Instant,
+) -> anyhow::Result<bool> {
+    let api = api(client, object)?;
+    let name = object.name_any();
+    let failed = |error| api_error(error).context(format!("cannot delete {}", describe(object)));
+    let params =
+        DeleteParams { propagation_policy: Some(PropagationPolicy::Foreground), ..DeleteParams::default() };
+    if api.delete_opt(&name, &params).await.map_err(failed)?.is_none() {
+        return Ok(false);
+    }
+    while api.get_metadata_opt(&name).await.map_err(failed)?.is_some() {
+        if Instant::now() >= deadline {
+            bail!(
+                "{} is being deleted, but still exists; run the command again to continue",
+                describe(object)
+            );
+        }
+        sleep(POLL_INTERVAL).await;
+        if let Some(namespace) = object.namespace() {
+            release_lost_pods(client, &namespace).await?;
+        } else if is_kind(object, "Namespace") {
+            release_lost_pods(client, &name).await?;
+            release_namespace(client, &name).await?;
+        }
+    }
+    Ok(true)
+}
+
+/// Completes the deletion of an empty namespace that waits for an API such as that of metrics-server.
+///
+/// The pods of such an API have no network without Landbridge, and Landbridge cannot be installed again while its
+/// namespace is being deleted.
+async fn release_namespace(client: &Client, name: &str) -> anyhow::Result<()> {
+    let namespaces = Api::<Namespace>::all(client.clone());
+    let found = namespaces.get_opt(name).await.map_err(api_error)?;
+    let Some(mut namespace) = found.filter(waits_for_discovery_only) else { return Ok(()) };
+    let finalizers = namespace.spec.get_or_insert_default().finalizers.get_or_insert_default();
+    finalizers.retain(|finalizer| finalizer != "kubernetes");
+    match namespaces.replace_subresource("finalize", name, &PostParams::default(), &namespace).await {
+        // It is gone, or has changed meanwhile.
+        Err(Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
+        outcome => outcome.map(drop).map_err(api_error),
+    }
+}
+
+fn waits_for_discovery_only(namespace: &Namespace) -> bool {
+    let conditions = namespace.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let reasons = conditions.filter(|condition| condition.status != "False");
+    reasons.map(|condition| condition.type_.as_str()).eq(["NamespaceDeletionDiscoveryFailure"])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_an_empty_namespace_is_released() {
+        let is_released = |discovery: &str, content: &str| {
+            let conditions = json!([
+                {"type": "NamespaceDeletionDiscoveryFailure", "status": discovery},
+                {"type": "NamespaceContentRemaining", "status": content},
+            ]);
+            let namespace = json!({"metadata": {}, "status": {"conditions": conditions}});
+            waits_for_discovery_only(&serde_json::from_value(namespace).unwrap())
+        };
+        assert!(is_released("True", "False"));
+        assert!(!is_released("True", "True") && !is_released("False", "False"));
+    }
+}

@@ -1,0 +1,348 @@
+//! Waits until Landbridge runs on all nodes, and explains why it does not.
+
+use std::time::{Duration, Instant};
+
+use anyhow::anyhow;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::api::{DeleteParams, ListParams};
+use kube::{Api, Client, ResourceExt};
+use landbridge_output::{escaped, print_line};
+use tokio::time::sleep;
+
+use crate::client::kubernetes::api_error;
+
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of pods in an error message.
+const SHOWN_PODS: usize = 5;
+pub(super) const NAME_LABEL: &str = "app.kubernetes.io/name";
+/// Selects all pods of Landbridge.
+const OWN_PODS: &str = "app.kubernetes.io/part-of=landbridge";
+
+/// What to wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Goal {
+    /// All parts run, and all nodes are Ready.
+    Running,
+    /// The apiserver has stopped.
+    ApiserverStopped,
+    /// The agents have removed everything from their nodes.
+    CleanedUp,
+}
+
+/// The objects that decide whether a goal is reached.
+struct Observed {
+    apiserver: Option<Box<Deployment>>,
+    /// Pods of Landbridge, also those that are still stopping.
+    pods: Vec<Pod>,
+    agents: Option<Box<DaemonSet>>,
+    nodes: Vec<Node>,
+}
+
+impl Observed {
+    async fn read(client: &Client, namespace: &str) -> anyhow::Result<Self> {
+        let deployments = Api::<Deployment>::namespaced(client.clone(), namespace);
+        let daemon_sets = Api::<DaemonSet>::namespaced(client.clone(), namespace);
+        Ok(Self {
+            apiserver: deployments.get_opt("landbridge-apiserver").await.map_err(api_error)?.map(Box::new),
+            agents: daemon_sets.get_opt("landbridge-agent").await.map_err(api_error)?.map(Box::new),
+            pods: own_pods(client, namespace).await?,
+            nodes: linux_nodes(client).await?,
+        })
+    }
+
+    /// Returns the nodes that respond, either those with an agent, or those with a taint that agents do not tolerate.
+    fn responding_nodes(&self, with_agent: bool) -> impl Iterator<Item = &Node> {
+        let agents = self.pods("landbridge-agent", false);
+        let nodes = self.nodes.iter().filter(|node| !is_lost(node));
+        nodes.filter(move |node| agents.iter().any(|pod| is_on(pod, node)) == with_agent)
+    }
+
+    /// Returns the pods of a program, either those on nodes that do not respond, or the others.
+    fn pods(&self, program: &str, on_lost_nodes: bool) -> Vec<&Pod> {
+        let is_of_program = |pod: &&Pod| pod.labels().get(NAME_LABEL).is_some_and(|name| name == program);
+        let pods = self.pods.iter().filter(is_of_program);
+        pods.filter(|pod| is_on_lost_node(pod, &self.nodes) == on_lost_nodes).collect()
+    }
+}
+
+/// The names of the nodes that [`wait_for`] has not waited for.
+pub(super) struct LeftOut {
+    /// They do not respond.
+    pub(super) lost: Vec<String>,
+    pub(super) without_agent: Vec<String>,
+}
+
+/// Waits for a goal, and prints each step towards it.
+///
+/// # Errors
+/// If it is not reached at the deadline, with the state of the pods that are not ready.
+pub(super) async fn wait_for(
+    client: &Client,
+    namespace: &str,
+    goal: Goal,
+    deadline: Instant,
+) -> anyhow::Result<LeftOut> {
+    let begin = Instant::now();
+    let mut printed = None;
+    loop {
+        let observed = Box::pin(Observed::read(client, namespace)).await?;
+        let lost: Vec<_> =
+            observed.nodes.iter().filter(|node| is_lost(node)).map(ResourceExt::name_any).collect();
+        let Some(mut missing) = missing(goal, &observed) else {
+            let without_agent = observed.responding_nodes(false).map(ResourceExt::name_any).collect();
+            return Ok(LeftOut { lost, without_agent });
+        };
+        if goal == Goal::Running && !lost.is_empty() {
+            missing = format!(
+                "{missing}; these nodes do not respond, and count for maxUnavailable until you start or delete them: {}",
+                lost.join(", ")
+            );
+        }
+        if printed.as_ref() != Some(&missing) {
+            print_line(format_args!(
+                "{:>5.1} s  waiting: {}",
+                begin.elapsed().as_secs_f32(),
+                escaped(&missing)
+            ))?;
+        }
+        if Instant::now() >= deadline {
+            let reasons: Vec<_> = observed.pods.iter().filter_map(reason).take(SHOWN_PODS).collect();
+            let details = anyhow!(
+                "{missing}\n{}see the logs: kubectl logs --namespace {namespace} --selector {OWN_PODS} --prefix",
+                reasons.concat()
+            );
+            return Err(details.context(crate::TimedOut));
+        }
+        printed = Some(missing);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn own_pods(client: &Client, namespace: &str) -> anyhow::Result<Vec<Pod>> {
+    let pods = Api::<Pod>::namespaced(client.clone(), namespace);
+    Ok(pods.list(&ListParams::default().labels(OWN_PODS)).await.map_err(api_error)?.items)
+}
+
+/// Lists the nodes, except those with another operating system, which get no agent.
+///
+/// # Errors
+/// If the Kubernetes API does not respond, or refuses the request.
+pub(super) async fn linux_nodes(client: &Client) -> anyhow::Result<Vec<Node>> {
+    let linux = ListParams::default().labels("kubernetes.io/os!=windows");
+    Ok(Api::<Node>::all(client.clone()).list(&linux).await.map_err(api_error)?.items)
+}
+
+/// Completes the deletion of pods on nodes that do not respond. Kubernetes would wait for these nodes.
+///
+/// # Errors
+/// If the Kubernetes API does not respond, or refuses the request.
+pub(super) async fn release_lost_pods(client: &Client, namespace: &str) -> anyhow::Result<()> {
+    let (pods, nodes) = (Api::<Pod>::namespaced(client.clone(), namespace), linux_nodes(client).await?);
+    for pod in own_pods(client, namespace).await? {
+        if pod.metadata.deletion_timestamp.is_some() && is_on_lost_node(&pod, &nodes) {
+            let at_once = DeleteParams::default().grace_period(0);
+            pods.delete_opt(&pod.name_any(), &at_once).await.map_err(api_error)?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether Kubernetes cannot replace the apiservers: fewer than a majority run, and it waits for them.
+///
+/// # Errors
+/// If the Kubernetes API does not respond.
+pub(super) async fn is_stuck(client: &Client, namespace: &str) -> anyhow::Result<bool> {
+    let deployments = Api::<Deployment>::namespaced(client.clone(), namespace);
+    let found = deployments.get_opt("landbridge-apiserver").await.map_err(api_error)?;
+    Ok(found.is_some_and(|deployment| {
+        let replicas = deployment.spec.and_then(|spec| spec.replicas).unwrap_or(1);
+        let available = deployment.status.and_then(|status| status.available_replicas).unwrap_or(0);
+        replicas > 1 && available <= replicas / 2
+    }))
+}
+
+/// Deletes the apiservers on nodes that no longer exist, or on all that do not respond. Kubernetes counts them as running
+/// for a minute, and would stop one more than the store can do without.
+///
+/// # Errors
+/// If the Kubernetes API does not respond, or refuses the request.
+pub(super) async fn delete_lost_apiservers(
+    client: &Client,
+    namespace: &str,
+    without_response: bool,
+) -> anyhow::Result<()> {
+    let nodes = Api::<Node>::all(client.clone()).list(&ListParams::default()).await.map_err(api_error)?;
+    let pods = Api::<Pod>::namespaced(client.clone(), namespace);
+    let apiservers = ListParams::default().labels("app.kubernetes.io/name=landbridge-apiserver");
+    for pod in pods.list(&apiservers).await.map_err(api_error)? {
+        let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+        let found = nodes.iter().find(|found| Some(&*found.name_any()) == node);
+        if node.is_some() && found.is_none_or(|found| without_response && !is_ready(found)) {
+            let at_once = DeleteParams::default().grace_period(0);
+            pods.delete_opt(&pod.name_any(), &at_once).await.map_err(api_error)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns what is missing to reach the goal.
+fn missing(goal: Goal, observed: &Observed) -> Option<String> {
+    match goal {
+        Goal::ApiserverStopped => {
+            let is_running = !observed.pods("landbridge-apiserver", false).is_empty();
+            is_running.then(|| "the apiserver stops".to_owned())
+        }
+        Goal::CleanedUp => agents_missing(observed, "everything is removed from"),
+        Goal::Running => {
+            let is_available = observed.apiserver.as_ref().is_some_and(|deployment| {
+                let status = deployment.status.clone().unwrap_or_default();
+                let replicas = deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
+                status.observed_generation == deployment.metadata.generation
+                    && status.updated_replicas.unwrap_or(0) >= replicas
+                    && status.available_replicas.unwrap_or(0) >= replicas
+            });
+            if !is_available {
+                return Some("the apiserver starts".to_owned());
+            }
+            let not_ready = observed.responding_nodes(true).filter(|node| !is_ready(node));
+            let not_ready: Vec<_> = not_ready.map(ResourceExt::name_any).collect();
+            let nodes =
+                (!not_ready.is_empty()).then(|| format!("nodes are not Ready: {}", not_ready.join(", ")));
+            let is_nowhere = observed.responding_nodes(true).next().is_none();
+            let nowhere = is_nowhere.then(|| "no node has an agent: check the value tolerations".to_owned());
+            agents_missing(observed, "agents are ready on").or(nowhere).or(nodes)
+        }
+    }
+}
+
+/// Counts the nodes whose agent is not ready, or not of the newest version.
+fn agents_missing(observed: &Observed, what: &str) -> Option<String> {
+    let daemon_set = observed.agents.as_ref()?;
+    let status = daemon_set.status.clone().unwrap_or_default();
+    if status.observed_generation != daemon_set.metadata.generation {
+        return Some("Kubernetes replaces the agents".to_owned());
+    }
+    let lost = observed.pods("landbridge-agent", true);
+    // Kubernetes deletes a pod of an earlier version at once if it is not ready.
+    let updated_lost = lost.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()).count();
+    let count = |number: i32| usize::try_from(number).unwrap_or(0);
+    let updated = count(status.updated_number_scheduled.unwrap_or(0)).saturating_sub(updated_lost);
+    let ready = updated.min(count(status.number_ready));
+    let all = count(status.desired_number_scheduled).saturating_sub(lost.len());
+    (ready < all).then(|| format!("{what} {ready} of {all} nodes"))
+}
+
+pub(super) fn is_ready(node: &Node) -> bool {
+    readiness(node) == Some("True")
+}
+
+/// Whether the kubelet of a node has stopped to report.
+pub(super) fn is_lost(node: &Node) -> bool {
+    readiness(node) == Some("Unknown")
+}
+
+fn readiness(node: &Node) -> Option<&str> {
+    let conditions = node.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == "Ready").map(|condition| condition.status.as_str())
+}
+
+fn is_on(pod: &Pod, node: &Node) -> bool {
+    pod.spec.as_ref().is_some_and(|spec| spec.node_name == node.metadata.name)
+}
+
+fn is_on_lost_node(pod: &Pod, nodes: &[Node]) -> bool {
+    nodes.iter().any(|node| is_on(pod, node) && is_lost(node))
+}
+
+/// Explains why a pod is not ready.
+fn reason(pod: &Pod) -> Option<String> {
+    let status = pod.status.as_ref()?;
+    let unready = status.container_statuses.iter().flatten().find(|container| !container.ready);
+    let waiting = unready.and_then(|container| container.state.as_ref()?.waiting.clone());
+    let ended = unready.and_then(|container| {
+        let now = container.state.as_ref().and_then(|state| state.terminated.clone());
+        now.or_else(|| container.last_state.as_ref()?.terminated.clone())
+    });
+    // The end of its log.
+    let error = ended.as_ref().and_then(|ended| ended.message.as_deref()?.lines().last().map(str::to_owned));
+    let condition = status.conditions.iter().flatten().find(|condition| condition.status == "False");
+    let details = match (waiting, ended, condition) {
+        _ if error.is_some() => error,
+        (Some(waiting), ..) if waiting.message.is_some() => waiting.message,
+        (_, Some(ended), _) => Some(format!("ended with exit code {}", ended.exit_code)),
+        (Some(waiting), ..) => waiting.reason,
+        (.., Some(condition)) => condition.message.clone(),
+        _ => None,
+    };
+    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or("no node");
+    Some(format!("  {} on {node}: {}\n", pod.name_any(), escaped(&details?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(program: &str, node: &str) -> Pod {
+        let pod = json!({"metadata": {"labels": {NAME_LABEL: program}}, "spec": {"containers": [], "nodeName": node}});
+        serde_json::from_value(pod).unwrap()
+    }
+
+    fn observed(available: u32, agents: (u32, u32), is_ready: bool) -> Observed {
+        let object = |status: Value| json!({"metadata": {"generation": 2}, "status": status});
+        let apiserver =
+            object(json!({"observedGeneration": 2, "updatedReplicas": 1, "availableReplicas": available}));
+        let agents = object(json!({
+            "observedGeneration": 2, "currentNumberScheduled": agents.1, "numberMisscheduled": 0,
+            "desiredNumberScheduled": agents.1, "updatedNumberScheduled": agents.1, "numberReady": agents.0,
+        }));
+        let ready = if is_ready { "True" } else { "False" };
+        let node = json!({"metadata": {"name": "a1"}, "status": {"conditions": [{"type": "Ready", "status": ready}]}});
+        Observed {
+            apiserver: serde_json::from_value(apiserver).unwrap(),
+            pods: vec![pod("landbridge-apiserver", "a1"), pod("landbridge-agent", "a1")],
+            agents: serde_json::from_value(agents).unwrap(),
+            nodes: vec![serde_json::from_value(node).unwrap()],
+        }
+    }
+
+    #[test]
+    fn nodes_that_do_not_respond_are_left_out() {
+        let lost = json!({"metadata": {"name": "a2"}, "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
+        let mut observed = observed(1, (1, 2), true);
+        observed.nodes.push(serde_json::from_value(lost).unwrap());
+        observed.pods = vec![
+            pod("landbridge-agent", "a1"),
+            pod("landbridge-agent", "a2"),
+            pod("landbridge-apiserver", "a2"),
+        ];
+        for goal in [Goal::Running, Goal::ApiserverStopped, Goal::CleanedUp] {
+            assert_eq!(missing(goal, &observed), None, "{goal:?}");
+        }
+        // Only the lost node has the new version.
+        observed.agents.as_mut().unwrap().status.as_mut().unwrap().updated_number_scheduled = Some(1);
+        assert_eq!(missing(Goal::Running, &observed).as_deref(), Some("agents are ready on 0 of 1 nodes"));
+    }
+
+    #[test]
+    fn a_node_without_an_agent_need_not_be_ready() {
+        let mut observed = observed(1, (1, 1), true);
+        observed.nodes.push(serde_json::from_value(json!({"metadata": {"name": "tainted"}})).unwrap());
+        assert_eq!(missing(Goal::Running, &observed), None);
+        observed.pods.pop();
+        assert!(missing(Goal::Running, &observed).unwrap().starts_with("no node has an agent"));
+    }
+
+    #[test]
+    fn the_first_missing_part_is_named() {
+        let missing = |observed| missing(Goal::Running, &observed).unwrap_or_default();
+        assert_eq!(missing(observed(0, (0, 1), false)), "the apiserver starts");
+        assert_eq!(missing(observed(1, (1, 2), false)), "agents are ready on 1 of 2 nodes");
+        assert_eq!(missing(observed(1, (2, 2), false)), "nodes are not Ready: a1");
+        assert_eq!(missing(observed(1, (2, 2), true)), "");
+        let stopping = super::missing(Goal::ApiserverStopped, &observed(0, (0, 0), true));
+        assert_eq!(stopping.as_deref(), Some("the apiserver stops"));
+    }
+}

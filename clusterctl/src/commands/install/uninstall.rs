@@ -1,0 +1,221 @@
+//! `clusterctl uninstall`.
+//!
+//! ```text
+//! stop the apiserver ─► agents clean up their nodes ─► delete all objects
+//! ```
+
+use std::time::Instant;
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Secret};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::api::{ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
+use kube::core::GroupVersionKind;
+use kube::{Api, Client, Error, ResourceExt};
+use landbridge_output::{Mark, print_line};
+use serde_json::json;
+
+use super::facts::{Installation, POD_CIDRS_ANNOTATION, helm_release, installation, old_pods};
+use super::objects::{apply, delete, describe, exists, is_kind};
+use super::rollout::{Goal, wait_for};
+use super::values::{self, Values};
+use super::{Owner, Target, all_objects, chart, finish_deletion, node_checks, owner, values_object};
+use crate::client::kubernetes::{Connection, api_error};
+use crate::runtime;
+use crate::terminal::confirmation;
+
+/// Remove Landbridge from a Kubernetes cluster, with everything on its nodes
+///
+/// Pods lose their network: install another one, and restart them.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example:
+  clusterctl uninstall --context paris")]
+pub(crate) struct Uninstall {
+    #[command(flatten)]
+    target: Target,
+    /// Remove only the Kubernetes objects of Landbridge, for example if nodes cannot load its image
+    ///
+    /// BPF programs, interfaces, routes and files stay. `landbridge-agent cleanup` (Debian package) removes them.
+    #[arg(long)]
+    skip_nodes: bool,
+    /// Set a value for the pods that clean up the nodes, such as `image.repository` [default: as installed]
+    #[arg(long, value_name = "NAME=VALUE")]
+    set: Vec<String>,
+    /// Print which objects would be deleted, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask. Without a terminal, the command never asks
+    #[arg(long, short)]
+    yes: bool,
+    /// Longest time for the removal. Afterwards, run the command again to continue
+    #[arg(long, value_name = "TIME", default_value = "5m")]
+    timeout: humantime::Duration,
+}
+
+impl Uninstall {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
+        runtime()?.block_on(self.remove())
+    }
+
+    async fn remove(&self) -> anyhow::Result<()> {
+        let given = values::read(&[], &self.set)?;
+        let Connection { client, context, .. } = self.target.connect().await?;
+        let namespace = &self.target.namespace;
+        if let Some(release) = helm_release(&client, namespace).await? {
+            bail!("Helm has installed Landbridge as release {release}: remove it as in docs/install.md");
+        }
+        let installation = installation(&client, namespace).await?;
+        if installation.is_none() && !has_remains(&client, namespace).await? {
+            return print_line(format_args!("{} Landbridge is not installed", Mark::Good));
+        }
+        // An interrupted installation may lack values that the cleanup does not use.
+        let any = json!({"cluster": {"name": "none"}, "apiserver": {"node": "none", "address": "none"}});
+        let installed = installation.as_ref().map_or(json!({}), |found| found.values.clone());
+        let cleanup = json!({"cleanup": true, "k8sServiceHost": "none"});
+        let values = Values::new(&[any, installed, given, cleanup])?;
+        for peer in peers(&client).await? {
+            print_line(format_args!(
+                "{} this cluster is connected with {peer}, which keeps it as a peer until: clusterctl disconnect \
+                 {context} {peer}",
+                Mark::Warning
+            ))?;
+        }
+        let mut all = all_objects(&values, namespace, &[])?;
+        let keeps_namespace = owner(&client, namespace).await? == Owner::User;
+        if keeps_namespace {
+            all.remove(0);
+        }
+        if self.dry_run {
+            for object in all.iter().rev() {
+                if exists(&client, object).await? {
+                    print_line(format_args!("deleted  {}", describe(object)))?;
+                }
+            }
+            return print_line("nothing was changed (--dry-run)");
+        }
+        if !self.yes {
+            let question = format!("All pods of {context} will lose their network. Remove Landbridge?");
+            ensure!(confirmation::ask(&question)? != Some(false), "nothing was changed");
+        }
+
+        let deadline = Instant::now() + *self.timeout;
+        finish_deletion(&client, namespace, deadline).await?;
+        let lost = if self.skip_nodes {
+            remove_annotations(&client).await?;
+            Vec::new()
+        } else {
+            clean_up_nodes(&client, namespace, installation.as_ref(), &values, deadline).await?
+        };
+        if keeps_namespace {
+            delete_copies(&client, namespace).await?;
+            node_checks::delete_pods(&client, namespace).await?;
+        }
+        for object in all.iter().rev() {
+            if delete(&client, object, deadline).await? {
+                print_line(format_args!("deleted  {}", describe(object)))?;
+            }
+        }
+        if !lost.is_empty() {
+            return print_line(format_args!(
+                "{} Landbridge is removed, except from nodes that do not respond: {}; if they return, clean them up as in \
+                 docs/install.md",
+                Mark::Warning,
+                lost.join(", ")
+            ));
+        }
+        let nodes = if self.skip_nodes { ", but not from its nodes" } else { " and its nodes" };
+        print_line(format_args!("{} Landbridge is removed from the cluster{nodes}", Mark::Good))
+    }
+}
+
+/// Lets the agents remove everything from their nodes. Returns the nodes that do not respond.
+async fn clean_up_nodes(
+    client: &Client,
+    namespace: &str,
+    installation: Option<&Installation>,
+    values: &Values,
+    deadline: Instant,
+) -> anyhow::Result<Vec<String>> {
+    if owner(client, namespace).await? == Owner::None {
+        apply(client, &chart::prerequisites(namespace)?[0], false).await?;
+    }
+    if let Some(installation) = installation {
+        // From now on, all pods need a restart, also if the next command is an installation.
+        let before = Values::new(std::slice::from_ref(&installation.values))?;
+        let config_map = values_object(&before, namespace, &old_pods(client, None).await?)?;
+        apply(client, &config_map, false).await?;
+    }
+    // The agents need their service account, and the apiserver stops before its data is deleted.
+    let objects = chart::objects(values, namespace)?;
+    for object in
+        objects.iter().filter(|object| is_kind(object, "ServiceAccount") || is_kind(object, "Deployment"))
+    {
+        apply(client, object, false).await?;
+    }
+    wait_for(client, namespace, Goal::ApiserverStopped, deadline).await?;
+    // Without it, a later installation knows that the pods have no network any more.
+    remove_annotations(client).await?;
+    for object in objects.iter().filter(|object| is_kind(object, "DaemonSet")) {
+        apply(client, object, false).await?;
+    }
+    let cleaned_up = wait_for(client, namespace, Goal::CleanedUp, deadline).await.map(|nodes| nodes.lost);
+    cleaned_up.context("some nodes are not cleaned up; run the command again, or add --skip-nodes")
+}
+
+/// Returns the names of the connected clusters.
+async fn peers(client: &Client) -> anyhow::Result<Vec<String>> {
+    let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("landbridge.io", "v1alpha1", "MeshPeer"));
+    match Api::<DynamicObject>::all_with(client.clone(), &kind).list(&ListParams::default()).await {
+        Err(Error::Api(status)) if status.is_not_found() => Ok(Vec::new()),
+        peers => Ok(peers.map_err(api_error)?.iter().map(ResourceExt::name_any).collect()),
+    }
+}
+
+/// Whether there is something to uninstall although the values of the installation are gone: somebody deleted the
+/// namespace, or `install` was interrupted at its start.
+async fn has_remains(client: &Client, namespace: &str) -> anyhow::Result<bool> {
+    let agents = ListParams::default().fields("metadata.name=landbridge-agent");
+    let agents = Api::<DaemonSet>::all(client.clone()).list(&agents).await.map_err(api_error)?;
+    let others = agents.iter().filter_map(ResourceExt::namespace).find(|other| other != namespace);
+    if let Some(other) = others {
+        bail!("Landbridge is in namespace {other}: add --namespace {other}");
+    }
+    let prerequisites = chart::prerequisites(namespace)?;
+    let crds = Api::<CustomResourceDefinition>::all(client.clone());
+    let names = prerequisites[1..].iter().map(ResourceExt::name_any);
+    for name in names {
+        if crds.get_metadata_opt(&name).await.map_err(api_error)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(owner(client, namespace).await? == Owner::Clusterctl)
+}
+
+/// Deletes what the apiserver has written to a namespace that stays.
+async fn delete_copies(client: &Client, namespace: &str) -> anyhow::Result<()> {
+    let config_maps = Api::<ConfigMap>::namespaced(client.clone(), namespace);
+    let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
+    let params = DeleteParams::default();
+    let copies = ListParams::default().labels("landbridge.io/backup");
+    config_maps.delete_collection(&params, &copies).await.map_err(api_error)?;
+    config_maps.delete_opt("landbridge-ca-certificate", &params).await.map_err(api_error)?;
+    for name in ["landbridge-ca", "landbridge-peer-keys"] {
+        secrets.delete_opt(name, &params).await.map_err(api_error)?;
+    }
+    Ok(())
+}
+
+/// Removes the ranges of pod addresses from all nodes.
+async fn remove_annotations(client: &Client) -> anyhow::Result<()> {
+    let nodes = Api::<Node>::all(client.clone());
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {POD_CIDRS_ANNOTATION: null}}}));
+    for node in nodes.list(&ListParams::default()).await.map_err(api_error)? {
+        if node.annotations().contains_key(POD_CIDRS_ANNOTATION) {
+            nodes.patch(&node.name_any(), &PatchParams::default(), &patch).await.map_err(api_error)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,457 @@
+//! The values of the Helm chart. `deploy/chart/values.yaml` explains them and has the defaults.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use landbridge_kvstore_schema::{AddressRange, ClusterName, IpPrefix};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+/// All values with their defaults, as YAML.
+pub(super) const DEFAULTS: &str = include_str!("../../../../deploy/chart/values.yaml");
+
+/// Values of the Helm chart.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a value of the chart")]
+pub(super) struct Values {
+    pub(super) cluster: Cluster,
+    clustermesh: ClusterMesh,
+    pub(super) ipam: Ipam,
+    image: Image,
+    image_pull_secrets: Vec<Map<String, Value>>,
+    pub(super) k8s_service_host: String,
+    pub(super) k8s_service_port: u16,
+    #[schemars(extend("const" = true))]
+    kube_proxy_replacement: bool,
+    routing_mode: RoutingMode,
+    devices: String,
+    #[serde(rename = "MTU")]
+    mtu: u16,
+    #[serde(rename = "externalIPs")]
+    external_ips: ExternalIps,
+    load_balancer: LoadBalancer,
+    #[serde(rename = "socketLB")]
+    socket_lb: SocketLb,
+    node_port: NodePort,
+    #[serde(rename = "enableIPv4Masquerade")]
+    enable_ipv4_masquerade: bool,
+    policy_audit_mode: bool,
+    hubble: Hubble,
+    prometheus: Prometheus,
+    dashboards: Dashboards,
+    cni: Cni,
+    cgroup: Cgroup,
+    resources: Map<String, Value>,
+    tolerations: Vec<Map<String, Value>>,
+    priority_class_name: String,
+    max_unavailable: NumberOrPercentage,
+    pub(super) apiserver: Apiserver,
+    pub(super) cleanup: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Cluster {
+    pub(super) name: String,
+    #[schemars(range(min = 1, max = 511))]
+    pub(super) id: u16,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ClusterMesh {
+    max_connected_clusters: u16,
+    apiserver: StoreAccess,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct StoreAccess {
+    service: StoreService,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct StoreService {
+    #[serde(rename = "type")]
+    service_type: ServiceType,
+    annotations: Map<String, Value>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+enum ServiceType {
+    #[serde(rename = "ClusterIP")]
+    ClusterIp,
+    NodePort,
+    LoadBalancer,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Ipam {
+    pub(super) operator: IpamOperator,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct IpamOperator {
+    #[serde(rename = "clusterPoolIPv4PodCIDRList")]
+    pub(super) ipv4: Vec<String>,
+    #[serde(rename = "clusterPoolIPv6PodCIDRList")]
+    pub(super) ipv6: Vec<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Image {
+    repository: String,
+    tag: String,
+    pull_policy: String,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum RoutingMode {
+    Tunnel,
+    Native,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct ExternalIps {
+    enabled: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct LoadBalancer {
+    pool: Vec<String>,
+    is_default: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Hubble {
+    enabled: bool,
+    relay: HubbleRelay,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct HubbleRelay {
+    enabled: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Prometheus {
+    service_monitor: ServiceMonitor,
+    prometheus_rule: PrometheusRule,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct ServiceMonitor {
+    enabled: bool,
+    interval: String,
+    labels: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct PrometheusRule {
+    enabled: bool,
+    labels: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Dashboards {
+    enabled: bool,
+    label: String,
+    label_value: String,
+    annotations: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct SocketLb {
+    host_namespace_only: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NodePort {
+    localhost: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Cni {
+    bin_path: String,
+    conf_path: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Cgroup {
+    host_root: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged)]
+enum NumberOrPercentage {
+    Number(u32),
+    Percentage(String),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct Apiserver {
+    pub(super) node: String,
+    pub(super) address: String,
+    pub(super) replicas: u8,
+    pub(super) other_nodes: Vec<ApiserverNode>,
+    pub(super) force_new_cluster: bool,
+    resources: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ApiserverNode {
+    pub(super) name: String,
+    pub(super) address: String,
+}
+
+impl Values {
+    /// Puts layers of settings above the defaults, the last one on top.
+    ///
+    /// # Errors
+    /// If the chart has no such value, or it has another type.
+    pub(super) fn new(layers: &[Value]) -> anyhow::Result<Self> {
+        let mut values: Value =
+            serde_saphyr::from_str(DEFAULTS).context("the chart's values.yaml is invalid")?;
+        for layer in layers {
+            merge(&mut values, layer);
+        }
+        serde_path_to_error::deserialize(values).context("invalid value for the chart")
+    }
+
+    /// Checks values that nothing can detect, and that the apiserver would refuse.
+    ///
+    /// # Errors
+    /// The first invalid value, with the flag to set it.
+    pub(super) fn check(&self) -> anyhow::Result<()> {
+        let Cluster { name, id } = &self.cluster;
+        if name.is_empty() || *id == 0 {
+            bail!(
+                "this cluster needs a name and an ID, which no connected cluster has, and which you cannot change later: \
+                 add --set cluster.name=paris,cluster.id=1"
+            );
+        }
+        ClusterName::new(name).context("cluster.name")?;
+        ensure!(
+            self.kube_proxy_replacement,
+            "kubeProxyReplacement: Landbridge always replaces kube-proxy; leave this value out"
+        );
+        ensure!(
+            !self.cleanup,
+            "cleanup: `clusterctl uninstall` sets this value; add --set cleanup=false if it is set"
+        );
+        let max = self.clustermesh.max_connected_clusters;
+        ensure!([255, 511].contains(&max), "clustermesh.maxConnectedClusters: {max} is not 255 or 511");
+        ensure!(*id <= max, "cluster.id: {id} is not in 1 to {max}");
+        let IpamOperator { ipv4, ipv6 } = &self.ipam.operator;
+        ensure!(
+            !(ipv4.is_empty() && ipv6.is_empty()),
+            "cannot find the range of pod addresses: add \
+             --set ipam.operator.clusterPoolIPv4PodCIDRList={{10.1.0.0/16}}, with the range of your cluster"
+        );
+        for range in ipv4.iter().chain(ipv6) {
+            range.parse::<IpPrefix>().with_context(|| format!("invalid range of pod addresses {range:?}"))?;
+        }
+        for range in &self.load_balancer.pool {
+            range.parse::<AddressRange>().context("loadBalancer.pool")?;
+        }
+        let Apiserver { address, replicas, other_nodes, force_new_cluster, .. } = &self.apiserver;
+        let addresses = other_nodes.iter().map(|node| &node.address).chain([address]);
+        for address in addresses.filter(|address| !address.is_empty()) {
+            ensure!(address.parse::<IpAddr>().is_ok(), "apiserver.address: {address:?} is not an IP address");
+        }
+        ensure!([1, 3, 5].contains(replicas), "apiserver.replicas: {replicas} is not 1, 3 or 5");
+        ensure!(
+            !force_new_cluster || *replicas == 1,
+            "apiserver.forceNewCluster: continue with one replica first; add --set apiserver.replicas=1"
+        );
+        let host = &self.k8s_service_host;
+        let is_host_name = host.chars().all(|char| char.is_ascii_alphanumeric() || "-.".contains(char));
+        ensure!(
+            is_host_name || host.parse::<IpAddr>().is_ok(),
+            "k8sServiceHost: {host:?} is not an IP address or host name; the port is in k8sServicePort"
+        );
+        for (name, path) in [
+            ("cni.binPath", &self.cni.bin_path),
+            ("cni.confPath", &self.cni.conf_path),
+            ("cgroup.hostRoot", &self.cgroup.host_root),
+        ] {
+            ensure!(path.starts_with('/'), "{name}: {path:?} is not an absolute path, such as /opt/cni/bin");
+        }
+        Ok(())
+    }
+
+    /// Checks that an installation can change from the `installed` values to these.
+    ///
+    /// # Errors
+    /// The first value that cannot change.
+    pub(super) fn check_change(&self, installed: &Value) -> anyhow::Result<()> {
+        let new = serde_json::to_value(self)?;
+        for value in ["/cluster/name", "/cluster/id", "/clustermesh/maxConnectedClusters"] {
+            let (before, after) = (installed.pointer(value), new.pointer(value));
+            let name = value.trim_start_matches('/').replace('/', ".");
+            let (before, after) = (before.unwrap_or(&Value::Null), after.unwrap_or(&Value::Null));
+            ensure!(
+                before.is_null() || before == after,
+                "{name} is {before} and cannot become {after}, because identities and certificates depend on it: \
+                 uninstall Landbridge first"
+            );
+        }
+        let before = installed.pointer("/apiserver/replicas").and_then(Value::as_u64).unwrap_or(1);
+        let Apiserver { replicas, force_new_cluster, .. } = &self.apiserver;
+        ensure!(
+            u64::from(*replicas) >= before || *force_new_cluster,
+            "apiserver.replicas is {before} and cannot become {replicas} while the store needs a majority: add \
+             --set apiserver.forceNewCluster=true, and set it to false afterwards"
+        );
+        Ok(())
+    }
+}
+
+/// Overwrites the fields of `values` with those of `layer`. Lists are replaced.
+///
+/// A number that replaces a text is a text, too: `--set image.tag=12`.
+fn merge(values: &mut Value, layer: &Value) {
+    match (values, layer) {
+        (Value::Object(values), Value::Object(layer)) => {
+            for (name, value) in layer {
+                merge(values.entry(name).or_insert(Value::Null), value);
+            }
+        }
+        (Value::String(text), Value::Number(number)) => *text = number.to_string(),
+        (values, layer) => layer.clone_into(values),
+    }
+}
+
+/// Reads the values of the command line: files first, then single values.
+///
+/// # Errors
+/// If a file cannot be read, or an assignment is malformed.
+pub(super) fn read(files: &[PathBuf], assignments: &[String]) -> anyhow::Result<Value> {
+    let mut values = json!({});
+    for file in files {
+        merge(&mut values, &read_file(file)?);
+    }
+    for assignment in assignments.iter().flat_map(|list| split(list)) {
+        merge(&mut values, &parse(assignment)?);
+    }
+    Ok(values)
+}
+
+fn read_file(path: &Path) -> anyhow::Result<Value> {
+    let text =
+        fs::read_to_string(path).with_context(|| format!("--values: cannot read {}", path.display()))?;
+    let values = serde_saphyr::from_str(&text);
+    values.map_err(|error| anyhow!("--values: {} is not valid YAML: {error}", path.display()))
+}
+
+/// Splits `a=1,b={2,3}` into its assignments.
+fn split(list: &str) -> Vec<&str> {
+    let mut depth = 0;
+    list.split(|char| {
+        depth += i32::from(char == '{') - i32::from(char == '}');
+        char == ',' && depth == 0
+    })
+    .collect()
+}
+
+/// Parses `a.b=c` as Helm does: numbers, `true`, `false` and `null` have their types, and `{x,y}` is a list. `\.`
+/// is a dot in a name.
+fn parse(assignment: &str) -> anyhow::Result<Value> {
+    let (path, value) = assignment.split_once('=').with_context(|| {
+        format!("--set: {assignment:?} is not an assignment, use NAME=VALUE such as cluster.id=1")
+    })?;
+    let list = value.strip_prefix('{').and_then(|value| value.strip_suffix('}'));
+    let value = match list {
+        Some("") => json!([]),
+        Some(values) => values.split(',').map(scalar).collect(),
+        None => scalar(value),
+    };
+    // No name has a line break.
+    let path = path.replace("\\.", "\n");
+    Ok(path.rsplit('.').fold(value, |value, name| json!({ name.replace('\n', "."): value })))
+}
+
+fn scalar(text: &str) -> Value {
+    let typed = serde_json::from_str(text).ok().filter(|value: &Value| !value.is_string() && !value.is_f64());
+    typed.filter(|value| !value.is_object() && !value.is_array()).unwrap_or_else(|| text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn assignments_have_the_types_of_helm() {
+        let values = read(&[], &["a.b=1,a.c=x,d={10.1.0.0/16,y}".to_owned(), "a.b=true,e=1.20".to_owned()]);
+        let expected = json!({"a": {"b": true, "c": "x"}, "d": ["10.1.0.0/16", "y"], "e": "1.20"});
+        assert_eq!(values.unwrap(), expected);
+        assert_eq!(read(&[], &[r"a.b\.io/c=x".to_owned()]).unwrap(), json!({"a": {"b.io/c": "x"}}));
+        assert!(read(&[], &["a".to_owned()]).unwrap_err().to_string().contains("use NAME=VALUE"));
+    }
+
+    #[test]
+    fn wrong_values_are_refused() {
+        let check = |assignments: &str| {
+            let valid = "cluster.name=a,cluster.id=1,ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
+            let given = read(&[], &[valid.to_owned(), assignments.to_owned()])?;
+            Values::new(&[given])?.check()
+        };
+        check("devices=eth0,image.tag=12,cluster.name=123").unwrap();
+        check("apiserver.address=192.0.2.7,k8sServiceHost=api.example.org").unwrap();
+        for (wrong, expected) in [
+            ("cluster.nam=b", "unknown field `nam`"),
+            ("cluster.name=", "add --set cluster.name"),
+            ("cluster.name=Paris", "cluster.name"),
+            ("cluster.id=256", "256 is not in 1 to 255"),
+            ("cluster.id=x", "cluster.id: invalid type"),
+            ("cleanup=true", "clusterctl uninstall"),
+            ("routingMode=magic", "`tunnel` or `native`"),
+            ("ipam.operator.clusterPoolIPv4PodCIDRList={}", "cannot find the range"),
+            ("ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0}", "invalid range"),
+            (
+                "loadBalancer.pool={192.0.2.9-192.0.2.1}",
+                "loadBalancer.pool: invalid range \"192.0.2.9-192.0.2.1\"",
+            ),
+            ("apiserver.address=192.0.2.700", "not an IP address"),
+            ("apiserver.replicas=2", "is not 1, 3 or 5"),
+            ("apiserver.replicas=3,apiserver.forceNewCluster=true", "--set apiserver.replicas=1"),
+            ("k8sServiceHost=https://192.0.2.7:6443", "k8sServicePort"),
+            ("cni.confPath=etc/cni", "cni.confPath: \"etc/cni\" is not an absolute path"),
+        ] {
+            let error = format!("{:#}", check(wrong).unwrap_err());
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_schema_of_the_chart_is_that_of_the_types() {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/chart/values.schema.json");
+        let schema = serde_json::to_value(schemars::schema_for!(Values)).unwrap();
+        let current = fs::read_to_string(&path).unwrap_or_default();
+        let current: Value = serde_json::from_str(&current).unwrap_or_default();
+        assert_eq!(current, schema, "write this to {}:\n{schema:#}", path.display());
+    }
+}

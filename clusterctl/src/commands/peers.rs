@@ -1,0 +1,81 @@
+//! `clusterctl peers`: lists the connections between clusters.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use landbridge_apiserver_api::v1::{GetStatusResponse, PeerStatus};
+use landbridge_output::{Listing, Tone, escaped};
+
+use crate::terminal::cells::{ago, in_cluster, millis};
+use crate::terminal::reading::{Answers, Reading, SUMMARY};
+
+/// List the connections between clusters
+///
+/// Each cluster copies the records of its peers: nodes, addresses of pods, and global services.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  clusterctl peers\n  clusterctl peers a -o wide")]
+pub(crate) struct Peers {
+    #[command(flatten)]
+    reading: Reading,
+}
+
+impl Peers {
+    pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
+        let nothing = "no connected clusters found; use `clusterctl connect` to connect two";
+        self.reading.list(SUMMARY, nothing, listing)
+    }
+}
+
+pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
+    let mut peers = Listing::new(
+        "PeerList",
+        &["CLUSTER", "PEER", "STATUS", "LAG", "LAST SEEN", "RTT"],
+        &["NODES", "ADDRESSES", "SERVICES", "REFUSED RECORDS"],
+    );
+    for cluster in &answers.clusters {
+        for peer in &cluster.peers {
+            let name = escaped(&format!("{}/{}", cluster.cluster, peer.name));
+            peers.push(name, &in_cluster(&cluster.cluster, peer), cells(cluster, peer))?;
+        }
+    }
+    Ok(peers)
+}
+
+fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
+    let lag = match peer.revision - peer.mirrored_revision {
+        ..=0 => "up to date".to_owned(),
+        1 => "1 revision behind".to_owned(),
+        behind => format!("{behind} revisions behind"),
+    };
+    let tone = if peer.state == "synced" { Tone::Good } else { Tone::Bad };
+    vec![
+        escaped(&cluster.cluster),
+        escaped(&peer.name),
+        tone.paint(escaped(&peer.state)),
+        if peer.revision == 0 { "-".to_owned() } else { lag },
+        if peer.revision == 0 { "never".to_owned() } else { ago(peer.heard_millis_ago) },
+        millis(peer.round_trip_micros),
+        peer.nodes.to_string(),
+        peer.addresses.to_string(),
+        peer.services.to_string(),
+        peer.refused.to_string(),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lag_of_a_peer_is_a_sentence() {
+        let row = |revision, mirrored_revision| {
+            let peer = PeerStatus { revision, mirrored_revision, ..PeerStatus::default() };
+            let cells = cells(&GetStatusResponse::default(), &peer);
+            (cells[3].clone(), cells[4].clone())
+        };
+        assert_eq!(row(0, 0), ("-".to_owned(), "never".to_owned()));
+        assert_eq!(row(7, 7), ("up to date".to_owned(), "0.0 s ago".to_owned()));
+        assert_eq!(row(7, 6).0, "1 revision behind");
+        assert_eq!(row(9, 6).0, "3 revisions behind");
+    }
+}

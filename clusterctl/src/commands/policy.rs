@@ -1,0 +1,191 @@
+//! `clusterctl policy lint`: finds mistakes in network policies.
+
+use std::collections::BTreeSet;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::{fs, io};
+
+use anyhow::{Context as _, bail};
+use clap::{Args, Subcommand};
+use landbridge_apiserver_api::policies::policies_client::PoliciesClient;
+use landbridge_apiserver_api::policies::{File, Finding, LintRequest, LintResponse};
+use landbridge_output::{Format, Listing, Mark, Tone, escaped, print_line};
+use serde_json::json;
+
+use crate::client::admin::Cluster;
+use crate::runtime;
+use crate::terminal::cells::in_cluster;
+use crate::terminal::reading::Asking;
+use crate::terminal::reading::calls::Responses;
+
+/// Check network policies
+#[derive(Args, Debug)]
+pub(crate) struct Policy {
+    #[command(subcommand)]
+    command: PolicyCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum PolicyCommand {
+    Lint(Lint),
+}
+
+/// Find likely mistakes in network policies
+///
+/// Reports policies that apply to no pods, rules that select nothing or repeat another rule, parts that cannot be evaluated, and
+/// selectors that leave out connected clusters by mistake. Compares them with the pods of all connected clusters.
+///
+/// Checks the policies of the clusters, or those in files before you apply them.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+struct Lint {
+    /// Check the policies in this file or folder instead; `-` reads standard input (repeatable)
+    #[arg(short, long = "filename", value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Output format
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
+    output: Format,
+    #[command(flatten)]
+    asking: Asking,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # Check the policies of all clusters
+  clusterctl policy lint
+
+  # Check files before they are applied to cluster a
+  clusterctl policy lint -f policies/ a
+  helm template shop | clusterctl policy lint -f - a
+
+Exit codes:
+  0  no mistakes found
+  1  no cluster responded
+  3  mistakes found
+  5  some clusters did not respond";
+
+/// Files that can have manifests.
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+
+impl Policy {
+    pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
+        match &self.command {
+            PolicyCommand::Lint(lint) => lint.run(),
+        }
+    }
+}
+
+impl Lint {
+    fn run(&self) -> anyhow::Result<ExitCode> {
+        let mut files = Vec::new();
+        for path in &self.files {
+            read(path, &mut files)?;
+        }
+        if files.is_empty() && !self.files.is_empty() {
+            bail!("no manifests found: their names end in .yaml, .yml or .json");
+        }
+        let request = LintRequest { files };
+        let responses = runtime()?.block_on(self.asking.call(async |cluster: &Cluster| {
+            let mut api = PoliciesClient::new(cluster.channel.clone());
+            api.lint(request.clone()).await
+        }))?;
+        let has_findings = responses.clusters.iter().any(|(_, response)| !response.findings.is_empty());
+        let text = match self.output {
+            Format::Table | Format::Wide => {
+                responses.report_unreachable();
+                text(&responses, !self.files.is_empty())
+            }
+            _ => {
+                listing(&responses)?.render(self.output, &[("unreachable", json!(responses.unreachable))])?
+            }
+        };
+        if !text.is_empty() {
+            print_line(text)?;
+        }
+        Ok(responses.exit_code(has_findings))
+    }
+}
+
+/// Reads a file, all manifests of a folder, or standard input.
+fn read(path: &Path, files: &mut Vec<File>) -> anyhow::Result<()> {
+    let name = path.display().to_string();
+    if name == "-" {
+        let mut text = String::new();
+        io::stdin().read_to_string(&mut text).context("cannot read standard input")?;
+        files.push(File { name: "standard input".to_owned(), text });
+        return Ok(());
+    }
+    if !path.is_dir() {
+        let text = fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
+        files.push(File { name, text });
+        return Ok(());
+    }
+    let entries = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let mut entries: Vec<PathBuf> =
+        entries.with_context(|| format!("cannot read {name}"))?.iter().map(fs::DirEntry::path).collect();
+    entries.sort();
+    for entry in entries {
+        let extension = entry.extension().and_then(|extension| extension.to_str());
+        let is_manifest = extension.is_some_and(|extension| EXTENSIONS.contains(&extension));
+        // A link to a folder could lead back to this one.
+        if is_manifest || (entry.is_dir() && !entry.is_symlink()) {
+            read(&entry, files)?;
+        }
+    }
+    Ok(())
+}
+
+fn listing(responses: &Responses<LintResponse>) -> anyhow::Result<Listing> {
+    let mut findings = Listing::new("PolicyFindingList", &[], &[]);
+    for (cluster, response) in &responses.clusters {
+        for finding in &response.findings {
+            findings.push(place(finding), &in_cluster(cluster, finding), Vec::new())?;
+        }
+    }
+    Ok(findings)
+}
+
+fn text(responses: &Responses<LintResponse>, of_files: bool) -> String {
+    let mut lines = Vec::new();
+    for (cluster, response) in &responses.clusters {
+        let cluster = escaped(cluster);
+        for finding in &response.findings {
+            let Finding { code, policy, message, .. } = finding;
+            let place = if finding.file.is_empty() { cluster.clone() } else { place(finding) };
+            let policy = if policy.is_empty() { String::new() } else { format!(" {}", escaped(policy)) };
+            let field =
+                if finding.file.is_empty() { format!(" {}", escaped(&finding.field)) } else { String::new() };
+            lines.push(format!("{} {place}: {}{policy}{field}", Mark::Warning, escaped(code)));
+            lines.push(format!("  {}", escaped(message)));
+        }
+        if response.omitted > 0 {
+            lines.push(format!("  and {} more", response.omitted));
+        }
+        let place = if of_files { format!("for cluster {cluster}") } else { format!("in cluster {cluster}") };
+        let policies = match response.policies {
+            1 => "1 policy".to_owned(),
+            count => format!("{count} policies"),
+        };
+        lines.push(match response.findings.len() {
+            0 => format!("{} {policies} {place}: no mistakes found", Mark::Good),
+            1 => format!("{} {policies} {place}: 1 likely mistake", Mark::Bad),
+            count => format!("{} {policies} {place}: {count} likely mistakes", Mark::Bad),
+        });
+    }
+    let findings = responses.clusters.iter().flat_map(|(_, response)| &response.findings);
+    let codes: BTreeSet<_> = findings.map(|finding| escaped(&finding.code)).collect();
+    lines.extend(
+        codes.iter().map(|code| format!("  {}", Tone::Command.paint(format!("clusterctl explain {code}")))),
+    );
+    lines.join("\n")
+}
+
+/// Returns the place as editors read it, or the field if there is no file.
+fn place(Finding { policy, field, file, line, column, .. }: &Finding) -> String {
+    escaped(&match (file.is_empty(), line) {
+        (true, _) => format!("{policy}: {field}"),
+        (false, 0) => file.clone(),
+        (false, _) => format!("{file}:{line}:{column}"),
+    })
+}

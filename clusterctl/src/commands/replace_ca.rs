@@ -1,0 +1,90 @@
+//! `clusterctl replace-ca`: replaces the CA of a cluster without an interruption.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use landbridge_apiserver_api::v1::{FinishCaReplacementRequest, StartCaReplacementRequest};
+use landbridge_output::{Mark, escaped, print_line};
+
+use crate::client::admin::Cluster;
+use crate::client::contexts::Contexts;
+use crate::runtime;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Agents that run have the new CA after this time.
+const FORCE_AFTER: Duration = Duration::from_mins(5);
+/// Others are only counted.
+const MAX_NAMED: usize = 5;
+
+/// Replace the CA of a cluster, without an interruption
+///
+/// Creates a new CA, waits until all agents, apiservers and connected clusters use it, and then ends the trust in the old
+/// one. On Kubernetes, this takes some minutes. If you interrupt the command, both stay valid; run it again to continue.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct ReplaceCa {
+    /// A context of the kubeconfig, a name in the configuration, or the address of an admin API
+    cluster: String,
+    /// Keep the old CA valid, too: for programs that got their certificate from `landbridge-apiserver certificate`. Give
+    /// them new ones, and run the command again without this flag
+    #[arg(long)]
+    keep_old: bool,
+    /// Wait at most 5 minutes. Agents and clusters that still use the old CA then lose access to the store
+    #[arg(long, conflicts_with = "keep_old")]
+    force: bool,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl replace-ca paris";
+
+impl ReplaceCa {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let context = self.contexts.find(&self.cluster)?;
+        runtime()?.block_on(async {
+            let mut cluster = Cluster::open(context).await?;
+            let started = cluster.api.start_ca_replacement(StartCaReplacementRequest {}).await;
+            let ca_fingerprint =
+                started.map_err(|status| cluster.error(&status))?.into_inner().ca_fingerprint;
+            print_line(format_args!(
+                "{} cluster {cluster} has a new CA with the fingerprint {}",
+                Mark::Good,
+                escaped(&ca_fingerprint)
+            ))?;
+            let mut request =
+                FinishCaReplacementRequest { ca_fingerprint, force: false, dry_run: self.keep_old };
+            let (start, mut printed) = (Instant::now(), Vec::new());
+            loop {
+                let finished = cluster.api.finish_ca_replacement(request.clone()).await;
+                let waiting_for = finished.map_err(|status| cluster.error(&status))?.into_inner().waiting_for;
+                if waiting_for.is_empty() {
+                    break;
+                }
+                if waiting_for != printed {
+                    print_line(format_args!("  waiting for {}", escaped(&list(&waiting_for))))?;
+                    printed = waiting_for;
+                }
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                request.force = self.force && start.elapsed() >= FORCE_AFTER;
+            }
+            let result = if self.keep_old {
+                "all agents, apiservers and connected clusters use it; the old one stays valid"
+            } else {
+                "the old CA is no longer valid"
+            };
+            print_line(format_args!("{} {result}", Mark::Good))?;
+            Ok(ExitCode::SUCCESS)
+        })
+    }
+}
+
+fn list(names: &[String]) -> String {
+    let named = names[..names.len().min(MAX_NAMED)].join(", ");
+    match names.len().saturating_sub(MAX_NAMED) {
+        0 => named,
+        others => format!("{named} and {others} more"),
+    }
+}

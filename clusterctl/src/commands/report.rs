@@ -1,0 +1,152 @@
+//! `clusterctl report`: collects what a developer needs to find a mistake, without secrets and addresses.
+//!
+//! ```text
+//! <name>.tar.gz
+//!   README.txt               what is inside
+//!   check.txt                the result of `clusterctl check`
+//!   clusters/a/status.json   the complete status of a cluster
+//!   clusters/a/logs/…        the last lines of all its programs, on Kubernetes
+//! ```
+
+mod redaction;
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures_util::future::join_all;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{ListParams, LogParams};
+use kube::{Api, ResourceExt as _};
+use landbridge_apiserver_api::v1::GetStatusRequest;
+use landbridge_output::{Mark, print_line, strip_colors};
+
+use self::redaction::Redaction;
+use crate::client::admin::in_time;
+use crate::client::contexts::{Access, ClusterContext};
+use crate::client::kubernetes::{api_error, client};
+use crate::commands::certs::seconds_since_1970;
+use crate::commands::check::report_text;
+use crate::terminal::reading::Asking;
+use crate::{PARTIAL, runtime};
+
+/// Last lines of each program's log.
+const LOG_LINES: i64 = 2000;
+
+/// Collect logs and status for a bug report
+///
+/// It has the status of all clusters, the result of all checks, and on Kubernetes the last lines of all logs. It has no keys.
+/// Addresses are replaced, each by the same word everywhere. Names of clusters, nodes, pods and services stay.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Report {
+    #[command(flatten)]
+    asking: Asking,
+    /// File to write [default: landbridge-report-TIME.tar.gz]
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// Keep addresses
+    #[arg(long)]
+    with_addresses: bool,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl report
+  clusterctl report a b -o report.tar.gz
+
+Exit codes:
+  0  success
+  1  failure
+  5  some clusters did not respond, and are missing in the file";
+
+impl Report {
+    pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
+        let now = seconds_since_1970();
+        let name = format!("landbridge-report-{now}");
+        let path = self.output.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
+        let contexts = self.asking.contexts()?;
+        let (answers, logs) = runtime()?.block_on(async {
+            let logs = contexts.iter().map(|context| logs_of(context, self.asking.timeout()));
+            let (answers, logs) = tokio::join!(self.asking.ask(GetStatusRequest::default()), join_all(logs));
+            anyhow::Ok((answers?, logs.concat()))
+        })?;
+
+        let mut files = vec![
+            ("README.txt".to_owned(), self.readme()),
+            ("check.txt".to_owned(), strip_colors(&report_text(&answers))),
+        ];
+        for cluster in &answers.clusters {
+            let status = serde_json::to_string_pretty(cluster).context("cannot write a status as JSON")?;
+            files.push((format!("clusters/{}/status.json", cluster.cluster), status));
+        }
+        files.extend(logs);
+
+        let context = || format!("cannot write {}", path.display());
+        let file = File::create_new(&path).with_context(context)?;
+        let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
+        let mut redaction = Redaction::default();
+        let count = files.len();
+        for (file, text) in files {
+            let text = if self.with_addresses { text } else { redaction.apply(&text) };
+            let mut header = tar::Header::new_gnu();
+            header.set_size(text.len() as u64);
+            header.set_mode(0o644);
+            header.set_mtime(u64::try_from(now).unwrap_or_default());
+            archive
+                .append_data(&mut header, format!("{name}/{file}"), text.as_bytes())
+                .with_context(context)?;
+        }
+        archive.into_inner().and_then(GzEncoder::finish).with_context(context)?;
+        print_line(format_args!("{} wrote {count} files to {}", Mark::Good, path.display()))?;
+        print_line(format_args!("  Look inside before you share it: tar -xzf {}", path.display()))?;
+        answers.report_unreachable();
+        Ok(if answers.unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) })
+    }
+
+    fn readme(&self) -> String {
+        let addresses = if self.with_addresses {
+            "Addresses are included."
+        } else {
+            "Addresses are replaced, each by the same word."
+        };
+        format!(
+            "Written by clusterctl {} of Landbridge.\n\n\
+             check.txt                    result of all checks\n\
+             clusters/NAME/status.json    status of each cluster\n\
+             clusters/NAME/logs/          last lines of all programs, on Kubernetes\n\n\
+             There are no keys and no certificates. {addresses} Names of clusters, nodes, pods and services are included.\n",
+            env!("CARGO_PKG_VERSION")
+        )
+    }
+}
+
+/// Returns the logs of a cluster on Kubernetes. An error becomes a file.
+///
+/// `timeout` applies to the list of pods. Logs get more time, each on its own: the node of one may be down.
+async fn logs_of(context: &ClusterContext, timeout: Duration) -> Vec<(String, String)> {
+    let Access::Kubernetes { kubeconfig, context: name } = &context.access else { return Vec::new() };
+    let folder = format!("clusters/{}/logs", context.name);
+    let read = async {
+        let client = in_time(&context.name, timeout, client(kubeconfig.as_ref().clone(), name)).await?;
+        let ours = ListParams::default()
+            .labels("app.kubernetes.io/name in (landbridge-apiserver, landbridge-agent)");
+        let pods = async { Api::<Pod>::all(client.clone()).list(&ours).await.map_err(api_error) };
+        let pods = in_time(&context.name, timeout, pods).await?;
+        let read = async |pod: &Pod| {
+            let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
+            let params = LogParams { tail_lines: Some(LOG_LINES), timestamps: true, ..LogParams::default() };
+            let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
+            let log = async { pods.logs(&name, &params).await.map_err(api_error) };
+            let log = in_time(&context.name, timeout.saturating_mul(5), log).await;
+            (format!("{folder}/{name}.log"), log.unwrap_or_else(|error| format!("{error:#}")))
+        };
+        anyhow::Ok(join_all(pods.iter().map(read)).await)
+    };
+    read.await.unwrap_or_else(|error| vec![(format!("{folder}/error.txt"), format!("{error:#}"))])
+}

@@ -1,0 +1,330 @@
+//! `clusterctl services`: lists and operates services that span clusters.
+
+mod at_risk;
+pub(crate) mod list;
+mod measured;
+mod publish;
+
+use std::collections::{BTreeMap, HashMap};
+use std::process::ExitCode;
+use std::str::FromStr;
+use std::time::{Duration, SystemTime};
+
+use anyhow::bail;
+use clap::{Args, Subcommand};
+use futures_util::future::join_all;
+use landbridge_apiserver_api::v1::{GetStatusRequest, SetWeightsRequest, SetWeightsResponse};
+use landbridge_output::{Mark, eprintln, escaped, print_line};
+use tonic::{Code, Response, Status};
+
+use crate::client::contexts::Contexts;
+use crate::client::mesh::{Member, Mesh};
+use crate::commands::drain::{millis, time_until};
+use crate::terminal::cells::list;
+use crate::terminal::completion::services;
+use crate::terminal::reading::{Question, Reading};
+use crate::{PARTIAL, runtime};
+
+/// The time whose traffic the list shows.
+const TRAFFIC_PERIOD: Duration = Duration::from_mins(1);
+
+/// List and operate services that span clusters
+///
+/// Shows which clusters share the backends of a service, and which use them. `2/3` means that 2 of 3 backends are healthy.
+/// The column TRAFFIC has the clusters that served the new connections of the last minute.
+#[derive(Args, Debug)]
+#[command(args_conflicts_with_subcommands = true, after_help = LIST_EXAMPLES)]
+pub(crate) struct Services {
+    #[command(subcommand)]
+    command: Option<ServicesCommand>,
+    /// Also list services that belong to a single cluster
+    #[arg(long)]
+    all: bool,
+    /// Only list services that would lose all healthy backends if one cluster or node failed. The exit code is 3 if there are any
+    #[arg(long)]
+    at_risk: bool,
+    #[command(flatten)]
+    reading: Reading,
+}
+
+const LIST_EXAMPLES: &str = "\
+Examples:
+  clusterctl services
+  clusterctl services --all -o wide
+
+  # Which services does the loss of one cluster or node take down?
+  clusterctl services --at-risk
+
+  # Let all clusters use the backends of a service
+  clusterctl services publish shop/web
+
+  # Move most connections to cluster a
+  clusterctl services weight shop/cart a=90 b=10";
+
+#[derive(Debug, Subcommand)]
+enum ServicesCommand {
+    Weight(Weight),
+    Publish(publish::Publish),
+    Unpublish(publish::Unpublish),
+}
+
+/// Set how many new connections each cluster gets
+///
+/// The weights hold for clients in all clusters that have the service, and replace the annotation landbridge.io/weights.
+/// Clusters without a weight get new connections only if the others have no healthy backend.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+struct Weight {
+    /// The service
+    #[arg(value_name = "NAMESPACE/NAME", add = services())]
+    service: String,
+    /// Weight of each cluster, from 0 to 1000
+    #[arg(value_name = "CLUSTER=WEIGHT", required_unless_present = "reset", conflicts_with = "reset")]
+    weights: Vec<ClusterWeight>,
+    /// Change the weights gradually, over this time [default: at once]
+    #[arg(long, value_name = "DURATION", conflicts_with = "reset")]
+    over: Option<humantime::Duration>,
+    /// Return to the weights of the Service
+    #[arg(long)]
+    reset: bool,
+    /// Show how new connections are distributed, until each share is within 5 percentage points of its weight, or Ctrl-C
+    #[arg(short, long, conflicts_with = "reset")]
+    watch: bool,
+    /// Only check whether all clusters accept the weights
+    #[arg(long, conflicts_with = "watch")]
+    dry_run: bool,
+    /// Longest wait for the connection to a cluster
+    #[arg(long, default_value = "10s", value_name = "DURATION")]
+    timeout: humantime::Duration,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # Move most connections to cluster a within half an hour
+  clusterctl services weight shop/cart a=90 b=10 --over 30m
+
+  # Distribute them as before
+  clusterctl services weight shop/cart --reset
+
+Exit codes:
+  0  success
+  1  failure
+  5  the clients of some clusters are unchanged";
+
+/// The argument `CLUSTER=WEIGHT`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ClusterWeight {
+    cluster: String,
+    weight: u32,
+}
+
+impl FromStr for ClusterWeight {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (cluster, weight) = text.rsplit_once('=').ok_or("use CLUSTER=WEIGHT, such as a=90")?;
+        let weight = weight.parse().map_err(|_| format!("{weight:?} is not a number from 0 to 1000"))?;
+        Ok(Self { cluster: cluster.to_owned(), weight })
+    }
+}
+
+impl Services {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        match self.command {
+            Some(ServicesCommand::Weight(weight)) => weight.run(),
+            Some(ServicesCommand::Publish(publish)) => publish.run(),
+            Some(ServicesCommand::Unpublish(unpublish)) => unpublish.run(),
+            None if self.at_risk => at_risk::run(&self.reading, self.all),
+            None => {
+                let nothing = "no global services found; `--all` lists those of single clusters";
+                let status = GetStatusRequest { without_paths: true, without_services: false };
+                let question = Question { status, traffic: TRAFFIC_PERIOD };
+                self.reading.list(question, nothing, |answers| list::listing(answers, self.all))
+            }
+        }
+    }
+}
+
+impl Weight {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        let names: Vec<String> = self.weights.iter().map(|weight| weight.cluster.clone()).collect();
+        if let Some(name) =
+            names.iter().enumerate().find_map(|(at, name)| names[..at].contains(name).then_some(name))
+        {
+            bail!("cluster {name} has two weights: name each cluster once");
+        }
+        runtime()?.block_on(async {
+            let mut mesh = Mesh::open(&self.contexts, &names, *self.timeout).await;
+            let weights = self.weights.iter().map(|weight| (mesh.own_name(&weight.cluster), weight.weight));
+            let weights: BTreeMap<_, _> = weights.collect();
+            let request = SetWeightsRequest {
+                service: self.service.clone(),
+                weights: weights.clone().into_iter().collect(),
+                over_millis: millis(self.over),
+                dry_run: false,
+            };
+            let (members, silent) = Self::check(&mesh.members, &mesh.unreachable, &request).await?;
+            mesh.unreachable.extend(silent);
+            if self.dry_run {
+                let names = list(members.iter().map(|member| escaped(&member.name)));
+                print_line(format_args!(
+                    "{} clients in {names} can get these weights; nothing has changed",
+                    Mark::Good
+                ))?;
+                return Ok(report_unchanged(&mesh));
+            }
+            let (mut done, mut failed, mut replaced, mut complete) = (vec![], vec![], HashMap::new(), 0);
+            for (member, response) in members.iter().zip(set_weights(&members, &request).await) {
+                match response {
+                    Ok(response) => {
+                        complete = complete.max(response.complete_millis);
+                        replaced.extend(response.replaced);
+                        done.push(escaped(&member.name));
+                    }
+                    Err(status) => failed.push(member.cluster.error(&status)),
+                }
+            }
+            mesh.unreachable.extend(failed);
+            if done.is_empty() {
+                report_unchanged(&mesh);
+                return Ok(ExitCode::FAILURE);
+            }
+            self.print(&done, &replaced, complete)?;
+            if self.watch {
+                let complete = u64::try_from(complete).map_or(SystemTime::UNIX_EPOCH, |millis| {
+                    SystemTime::UNIX_EPOCH + Duration::from_millis(millis)
+                });
+                measured::watch(&mesh, &self.service, &weights, complete).await?;
+            }
+            Ok(report_unchanged(&mesh))
+        })
+    }
+
+    /// Asks all clusters before any of them changes. Returns those that have the service, and the errors of those
+    /// whose store does not respond: weights are needed most while a cluster is in trouble.
+    async fn check<'a>(
+        all: &'a [Member],
+        unreachable: &[anyhow::Error],
+        request: &SetWeightsRequest,
+    ) -> anyhow::Result<(Vec<&'a Member>, Vec<anyhow::Error>)> {
+        let all: Vec<_> = all.iter().collect();
+        let responses = set_weights(&all, &SetWeightsRequest { dry_run: true, ..request.clone() }).await;
+        let (mut members, mut silent, mut reasons) = (Vec::new(), Vec::new(), Vec::new());
+        for (member, response) in all.into_iter().zip(responses) {
+            match response {
+                Ok(_) => members.push(member),
+                Err(status) if status.code() == Code::FailedPrecondition => {
+                    reasons.push(member.cluster.error(&status).to_string());
+                }
+                Err(status)
+                    if [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled]
+                        .contains(&status.code()) =>
+                {
+                    silent.push(member.cluster.error(&status));
+                }
+                Err(status) => return Err(member.cluster.error(&status).context("nothing has changed")),
+            }
+        }
+        if members.is_empty() {
+            reasons.extend(unreachable.iter().chain(&silent).map(|error| format!("{error:#}")));
+            bail!("{}", reasons.join("\n"));
+        }
+        Ok((members, silent))
+    }
+
+    fn print(
+        &self,
+        clusters: &[String],
+        replaced: &HashMap<String, u32>,
+        complete: i64,
+    ) -> anyhow::Result<()> {
+        let (mark, service) = (Mark::Good, escaped(&self.service));
+        let clients = format!("clients in {}", clusters.join(", "));
+        if self.reset {
+            print_line(format_args!("{mark} {clients} use the weights of the Service {service} again"))?;
+        } else {
+            let within =
+                time_until(complete).map(|left| format!(", within {}", humantime::format_duration(left)));
+            let weights = self.weights.iter().map(|weight| (weight.cluster.clone(), weight.weight)).collect();
+            let (shares, within) = (shares(&weights), within.unwrap_or_default());
+            print_line(format_args!(
+                "{mark} {clients} distribute new connections to {service}: {shares}{within}"
+            ))?;
+        }
+        let undo: BTreeMap<_, _> = replaced.iter().collect();
+        let undo: Vec<_> =
+            undo.into_iter().map(|(cluster, weight)| format!("{}={weight}", escaped(cluster))).collect();
+        match (undo.is_empty(), self.reset) {
+            (true, true) => Ok(()),
+            (true, false) => print_line(format_args!("  Undo: clusterctl services weight {service} --reset")),
+            (false, _) => {
+                print_line(format_args!("  Undo: clusterctl services weight {service} {}", undo.join(" ")))
+            }
+        }
+    }
+}
+
+/// Calls these clusters at the same time.
+async fn set_weights(
+    members: &[&Member],
+    request: &SetWeightsRequest,
+) -> Vec<Result<SetWeightsResponse, Status>> {
+    let call = async |member: &&Member| {
+        member.cluster.api.clone().set_weights(request.clone()).await.map(Response::into_inner)
+    };
+    join_all(members.iter().map(call)).await
+}
+
+/// Names the clusters whose clients are unchanged.
+fn report_unchanged(mesh: &Mesh) -> ExitCode {
+    for error in &mesh.unreachable {
+        eprintln!("{} its clients are unchanged: {error:#}", Mark::Bad);
+    }
+    let is_member = |name: &&String| mesh.members.iter().any(|member| member.name == **name);
+    let peers = mesh.members.iter().flat_map(|member| &member.peers);
+    let mut unknown: Vec<&String> = peers.filter(|peer| !is_member(peer)).collect();
+    unknown.sort_unstable();
+    unknown.dedup();
+    if mesh.unreachable.is_empty() {
+        for name in &unknown {
+            let name = escaped(name);
+            eprintln!(
+                "{} clients in cluster {name} are unchanged, because clusterctl does not know it: run the command with \
+                 a configuration that has it",
+                Mark::Bad
+            );
+        }
+    }
+    let is_complete = unknown.is_empty() && mesh.unreachable.is_empty();
+    if is_complete { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) }
+}
+
+/// Returns the shares of clusters as percentages, such as `a 90 %, b 10 %`. `-` if there is none.
+pub(crate) fn shares<T: Copy + Into<u64>>(counts: &BTreeMap<String, T>) -> String {
+    let sum = counts.values().map(|count| -> u64 { (*count).into() }).sum::<u64>();
+    let share = |count: u64| (count * 100 + sum / 2) / sum.max(1);
+    list(counts.iter().map(|(cluster, count)| format!("{} {} %", escaped(cluster), share((*count).into()))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn weights_are_shown_as_percentages() {
+        let weights = |pairs: &[(&str, u32)]| {
+            pairs.iter().map(|(name, weight)| ((*name).to_owned(), *weight)).collect()
+        };
+        assert_eq!(shares(&weights(&[("a", 90), ("b", 10)])), "a 90 %, b 10 %");
+        assert_eq!(shares(&weights(&[("a", 1), ("b", 2), ("c", 0)])), "a 33 %, b 67 %, c 0 %");
+    }
+
+    #[test]
+    fn the_name_of_a_cluster_may_contain_an_equals_sign() {
+        let parsed: ClusterWeight = "x=y=7".parse().unwrap();
+        assert_eq!(parsed, ClusterWeight { cluster: "x=y".to_owned(), weight: 7 });
+        assert!("a".parse::<ClusterWeight>().is_err() && "a=-1".parse::<ClusterWeight>().is_err());
+    }
+}

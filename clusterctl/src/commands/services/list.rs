@@ -1,0 +1,265 @@
+//! The list of `clusterctl services`: one row for a service of all clusters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landbridge_apiserver_api::v1::{DrainStatus, ServiceStatus};
+use landbridge_output::{Listing, Tone, escaped};
+use serde::Serialize;
+
+use super::shares;
+use crate::client::traffic::by_service;
+use crate::terminal::cells::{list, names};
+use crate::terminal::reading::Answers;
+
+/// A service with its state in all clusters.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct MeshService {
+    namespace: String,
+    name: String,
+    pub(super) global: bool,
+    /// Clusters whose backends others may use.
+    exported_by: BTreeSet<String>,
+    /// Clusters whose clients use backends of others.
+    imported_by: BTreeSet<String>,
+    pub(super) backends: BTreeMap<String, Backends>,
+    /// Share of each cluster in thousandths, if `services weight` has set it.
+    weights: BTreeMap<String, u32>,
+    /// New connections within the last minute, by the cluster of their backend.
+    connections: BTreeMap<String, u64>,
+    cluster_addresses: BTreeSet<String>,
+    external_addresses: BTreeSet<String>,
+    node_ports: BTreeSet<u32>,
+    /// The clusters and nodes without which it has no healthy backend.
+    pub(super) depends_on: Vec<String>,
+}
+
+/// The backends of a service in one cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Backends {
+    healthy: u32,
+    /// Those of `healthy` that are on drained nodes.
+    on_drained_nodes: u32,
+    /// Unknown if the cluster does not respond.
+    total: Option<u32>,
+    /// Share of the usual new connections that a drain leaves, in thousandths.
+    share: u32,
+    /// The node that has all healthy ones. Empty if there are several.
+    only_node: String,
+}
+
+/// The whole share of a cluster.
+const ALL: u32 = 1000;
+
+/// Combines what all clusters say about their services.
+pub(super) fn mesh_services(answers: &Answers) -> BTreeMap<(String, String), MeshService> {
+    let mut services: BTreeMap<(String, String), MeshService> = BTreeMap::new();
+    for cluster in &answers.clusters {
+        for service in &cluster.services {
+            let key = (service.namespace.clone(), service.name.clone());
+            let combined = services.entry(key).or_insert_with(|| MeshService {
+                namespace: service.namespace.clone(),
+                name: service.name.clone(),
+                ..MeshService::default()
+            });
+            combined.add(&cluster.cluster, service);
+        }
+    }
+    for cluster in &answers.clusters {
+        for drain in &cluster.drains {
+            for service in services.values_mut() {
+                service.apply(drain);
+            }
+        }
+        for weights in &cluster.weights {
+            let Some((namespace, name)) = weights.service.split_once('/') else { continue };
+            if let Some(service) = services.get_mut(&(namespace.to_owned(), name.to_owned())) {
+                service.weights = weights.shares.iter().map(|(name, share)| (name.clone(), *share)).collect();
+            }
+        }
+    }
+    for service in services.values_mut() {
+        service.depends_on = service.dependencies();
+    }
+    services
+}
+
+/// Returns the names of global services that have no healthy backend anywhere.
+pub(crate) fn services_without_backends(answers: &Answers) -> impl Iterator<Item = String> {
+    let services = mesh_services(answers).into_values();
+    let unhealthy = services.filter(|service| service.global && service.healthy() == 0);
+    unhealthy.map(|service| escaped(&format!("{}/{}", service.namespace, service.name)))
+}
+
+impl MeshService {
+    fn add(&mut self, cluster: &str, service: &ServiceStatus) {
+        self.global |= service.global;
+        if service.shared {
+            self.exported_by.insert(cluster.to_owned());
+        }
+        for (name, healthy) in &service.backends {
+            let on_drained_nodes = service.on_drained_nodes.get(name).copied().unwrap_or_default();
+            if name == cluster {
+                let total = Some(service.own_backends.max(*healthy));
+                let only_node = service.only_node.clone();
+                let backends = Backends { healthy: *healthy, on_drained_nodes, total, share: ALL, only_node };
+                self.backends.insert(name.clone(), backends);
+                continue;
+            }
+            self.exported_by.insert(name.clone());
+            self.imported_by.insert(cluster.to_owned());
+            // The cluster itself knows better, if it responds.
+            self.backends.entry(name.clone()).or_insert(Backends {
+                healthy: *healthy,
+                on_drained_nodes,
+                share: ALL,
+                ..Backends::default()
+            });
+        }
+        self.cluster_addresses.extend(service.cluster_addresses.iter().cloned());
+        self.external_addresses.extend(service.external_addresses.iter().cloned());
+        let ports = service.ports.iter().map(|port| port.node_port);
+        self.node_ports.extend(ports.filter(|port| *port > 0));
+    }
+
+    fn apply(&mut self, drain: &DrainStatus) {
+        let is_ours =
+            drain.service.is_empty() || drain.service == format!("{}/{}", self.namespace, self.name);
+        if let Some(backends) = self.backends.get_mut(&drain.cluster)
+            && is_ours
+            && drain.node.is_empty()
+            && !drain.only_here
+        {
+            backends.share = backends.share.min(drain.share);
+        }
+    }
+
+    /// Returns the clusters and nodes without which the service has no healthy backend. Drained backends do not count.
+    fn dependencies(&self) -> Vec<String> {
+        let mut healthy = self
+            .backends
+            .iter()
+            .filter(|(_, backends)| backends.healthy > backends.on_drained_nodes && backends.share > 0);
+        let (Some((cluster, backends)), None) = (healthy.next(), healthy.next()) else { return Vec::new() };
+        // The clients of a service that is not global are in the same cluster.
+        let cluster_text = self.global.then(|| format!("cluster {cluster}"));
+        let node = &backends.only_node;
+        let node = (!node.is_empty()).then(|| format!("node {cluster}/{node}"));
+        cluster_text.into_iter().chain(node).collect()
+    }
+
+    pub(super) fn healthy(&self) -> u64 {
+        self.backends.values().map(|backends| u64::from(backends.healthy)).sum()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let healthy = self.healthy();
+        let backends = self.backends.iter().map(|(cluster, backends)| backends.describe(cluster, healthy));
+        vec![
+            escaped(&format!("{}/{}", self.namespace, self.name)),
+            names(&self.exported_by),
+            names(&self.imported_by),
+            list(backends),
+            shares(&self.weights),
+            shares(&self.connections),
+            list(self.cluster_addresses.iter().map(|address| escaped(address))),
+            list(self.external_addresses.iter().map(|address| escaped(address))),
+            list(self.node_ports.iter().map(u32::to_string)),
+        ]
+    }
+}
+
+impl Backends {
+    pub(super) fn describe(&self, cluster: &str, healthy_everywhere: u64) -> String {
+        let cluster = escaped(cluster);
+        let counts = match self.total {
+            Some(total) => format!("{cluster} {}/{total}", self.healthy),
+            None => format!("{cluster} {}", self.healthy),
+        };
+        let counts = match self.total {
+            _ if healthy_everywhere == 0 => Tone::Bad.paint(counts),
+            Some(total) if self.healthy < total => Tone::Warning.paint(counts),
+            _ => counts,
+        };
+        match self.share {
+            ALL if self.on_drained_nodes == 0 => counts,
+            ALL => format!("{counts} ({} drained)", self.on_drained_nodes),
+            0 => format!("{counts} drained"),
+            share => format!("{counts} at {} %", share / 10),
+        }
+    }
+}
+
+/// Lists global services, or with `all` also those of a single cluster.
+pub(crate) fn listing(answers: &Answers, all: bool) -> anyhow::Result<Listing> {
+    let mut services = Listing::new(
+        "ServiceList",
+        &["SERVICE", "EXPORTED BY", "IMPORTED BY", "HEALTHY BACKENDS", "WEIGHTS", "TRAFFIC"],
+        &["CLUSTER IP", "EXTERNAL IP", "NODE PORT"],
+    );
+    let mut traffic = by_service(&answers.traffic);
+    for ((namespace, name), mut service) in mesh_services(answers) {
+        let name = format!("{namespace}/{name}");
+        if service.global || all {
+            service.connections = traffic.remove(&name).unwrap_or_default().connections;
+            services.push(escaped(&name), &service, service.cells())?;
+        }
+    }
+    Ok(services)
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_apiserver_api::v1::GetStatusResponse;
+
+    use super::*;
+
+    fn cluster(name: &str, backends: &[(&str, u32)], drains: Vec<DrainStatus>) -> GetStatusResponse {
+        let service = ServiceStatus {
+            namespace: "shop".to_owned(),
+            name: "cart".to_owned(),
+            global: true,
+            shared: name != "c",
+            own_backends: 3,
+            backends: backends.iter().map(|(name, healthy)| ((*name).to_owned(), *healthy)).collect(),
+            ..ServiceStatus::default()
+        };
+        GetStatusResponse { cluster: name.to_owned(), services: vec![service], drains, ..Default::default() }
+    }
+
+    #[test]
+    fn a_service_has_the_state_of_all_clusters() {
+        let drain = DrainStatus { cluster: "b".to_owned(), share: 400, ..DrainStatus::default() };
+        let a = cluster("a", &[("a", 3), ("b", 1), ("d", 2)], vec![drain]);
+        let b = cluster("b", &[("b", 2)], vec![]);
+        let c = cluster("c", &[("c", 0), ("a", 3)], vec![]);
+        let answers = Answers { clusters: vec![a, b, c], ..Answers::default() };
+        let services = mesh_services(&answers);
+        let cells = services.values().next().unwrap().cells();
+        // Cluster d does not respond.
+        assert_eq!(cells[..3], ["shop/cart", "a, b, d", "a, c"]);
+        let warning = |text| Tone::Warning.paint(text);
+        assert_eq!(cells[3], format!("a 3/3, {} at 40 %, {}, d 2", warning("b 2/3"), warning("c 0/3")));
+    }
+
+    #[test]
+    fn a_service_is_at_risk_if_one_cluster_or_node_has_all_backends() {
+        let depends_on = |drained: u32, b: u32, node: &str| {
+            let drain = DrainStatus { cluster: "b".to_owned(), share: drained, ..DrainStatus::default() };
+            let mut a = cluster("a", &[("a", 2), ("b", b)], vec![drain]);
+            a.services[0].only_node = node.to_owned();
+            let answers = Answers { clusters: vec![a], ..Answers::default() };
+            let services = mesh_services(&answers);
+            services.values().next().unwrap().depends_on.join(", ")
+        };
+        assert_eq!(depends_on(ALL, 1, "a1"), "");
+        assert_eq!(depends_on(0, 1, "a1"), "cluster a, node a/a1");
+        assert_eq!(depends_on(ALL, 0, ""), "cluster a");
+
+        let mut a = cluster("a", &[("a", 2), ("b", 1)], vec![]);
+        a.services[0].on_drained_nodes.insert("b".to_owned(), 1);
+        let services = mesh_services(&Answers { clusters: vec![a], ..Answers::default() });
+        assert_eq!(services.values().next().unwrap().depends_on, ["cluster a"]);
+    }
+}

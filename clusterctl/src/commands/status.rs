@@ -1,0 +1,260 @@
+//! `clusterctl status`: shows at one look whether all clusters work, and what to do if not.
+
+mod traffic;
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use clap::Args;
+use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse, ReplicaStatus};
+use landbridge_output::{API_VERSION, Format, Mark, Tone, escaped, table};
+use serde::Serialize;
+
+use crate::commands::certs::seconds_since_1970;
+use crate::commands::services::list::services_without_backends;
+use crate::commands::{certs, nodes, peers, services};
+use crate::terminal::cells::{list, millis, time_left};
+use crate::terminal::reading::{Answers, Reading, SUMMARY, Shown, Unreachable};
+
+/// Show whether all clusters work
+///
+/// Lists the problems of all clusters, each with the next step. `-o wide` also shows apiservers, nodes, peers, certificates and
+/// services.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    reading: Reading,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # Show all clusters
+  clusterctl status
+
+  # Follow the progress of a drain
+  clusterctl status --watch
+
+  # List the problems of cluster a in a script
+  clusterctl status a -o json | jq -r '.clusters[].problems[]'
+
+Exit codes:
+  0  no problems; a service without backends is only a warning
+  1  no cluster responded
+  3  problems found
+  5  some clusters did not respond";
+
+/// Lines for problems of one kind in one cluster. A node that is down causes one for each of the others.
+const MAX_OF_A_KIND: usize = 3;
+/// Peers that a cluster's row names.
+const MAX_PEERS: usize = 3;
+
+/// The document for programs.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Report<'a> {
+    api_version: &'static str,
+    kind: &'static str,
+    clusters: &'a [GetStatusResponse],
+    unreachable: &'a [Unreachable],
+}
+
+impl StatusArgs {
+    pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
+        let format = self.reading.output;
+        let is_short = matches!(format, Format::Table | Format::Name);
+        let request = if is_short { SUMMARY } else { GetStatusRequest::default() };
+        self.reading.run(request, |answers| {
+            let has_problems = answers.clusters.iter().any(|cluster| !cluster.problems.is_empty());
+            Ok(Shown { text: render(answers, format)?, has_problems })
+        })
+    }
+}
+
+fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
+    let Answers { clusters, unreachable, .. } = answers;
+    let report = Report { api_version: API_VERSION, kind: "MeshStatus", clusters, unreachable };
+    if let Some(text) = format.document(&report)? {
+        return Ok(text);
+    }
+    if format == Format::Name {
+        return Ok(clusters.iter().map(|cluster| escaped(&cluster.cluster)).collect::<Vec<_>>().join("\n"));
+    }
+    let mut sections = vec![cluster_table(clusters)];
+    if format == Format::Wide {
+        sections.extend(details(answers)?);
+    }
+    sections.push(section(&["DRAINED", "NEW CONNECTIONS", "FROM", "UNDO"], clusters, |cluster| {
+        traffic::drain_rows(clusters, cluster)
+    }));
+    sections.push(section(&["CLIENTS IN", "SERVICE", "WEIGHTS"], clusters, traffic::weight_rows));
+    sections.push(section(
+        &["CLIENTS IN", "SERVICE", "NEW CONNECTIONS", "REASON"],
+        clusters,
+        traffic::failover_rows,
+    ));
+    sections.push(problems(answers));
+    sections.retain(|section| !section.is_empty());
+    Ok(sections.join("\n\n"))
+}
+
+/// The tables of the other commands.
+fn details(answers: &Answers) -> anyhow::Result<Vec<String>> {
+    let replicas =
+        section(&["CLUSTER", "APISERVER", "STATUS", "ROLES", "STORE"], &answers.clusters, |cluster| {
+            cluster.replicas.iter().map(|replica| replica_row(cluster, replica)).collect()
+        });
+    let lists = [
+        nodes::listing(answers)?,
+        peers::listing(answers)?,
+        certs::listing(answers, seconds_since_1970())?,
+        services::list::listing(answers, true)?,
+    ];
+    let tables = lists.iter().map(|list| list.render(Format::Wide, &[]));
+    std::iter::once(Ok(replicas)).chain(tables).collect()
+}
+
+/// Returns the rows of all clusters under a header, or nothing if there are no rows.
+fn section<const N: usize>(
+    header: &[&str; N],
+    clusters: &[GetStatusResponse],
+    rows: impl Fn(&GetStatusResponse) -> Vec<[String; N]>,
+) -> String {
+    let rows: Vec<_> = clusters.iter().flat_map(rows).collect();
+    if rows.is_empty() { String::new() } else { table(header, &rows) }
+}
+
+fn cluster_table(clusters: &[GetStatusResponse]) -> String {
+    const HEADER: [&str; 8] =
+        ["CLUSTER", "STATUS", "NODES READY", "PODS", "PEERS", "GLOBAL SERVICES", "CERTIFICATES", "VERSION"];
+    let now = seconds_since_1970();
+    section(&HEADER, clusters, |cluster| vec![cluster_row(cluster, now)])
+}
+
+fn cluster_row(cluster: &GetStatusResponse, now: i64) -> [String; 8] {
+    let ready = cluster.nodes.iter().filter(|node| node.reporting).count();
+    let pods: u32 = cluster.nodes.iter().map(|node| node.endpoints).sum();
+    let state = match cluster.problems.len() {
+        0 => Tone::Good.paint("ok"),
+        1 => Tone::Bad.paint("1 problem"),
+        count => Tone::Bad.paint(format!("{count} problems")),
+    };
+    let certificates = cluster.certificates.iter().map(|certificate| certificate.expires).min();
+    [
+        escaped(&cluster.cluster),
+        state,
+        format!("{ready}/{}", cluster.nodes.len()),
+        pods.to_string(),
+        peer_cell(cluster),
+        cluster.global_services.to_string(),
+        certificates.map_or_else(|| "-".to_owned(), |expires| time_left(now, expires)),
+        escaped(&cluster.version),
+    ]
+}
+
+/// Such as `b 0.40 ms, c syncing`, or a count if there are many.
+fn peer_cell(cluster: &GetStatusResponse) -> String {
+    let is_synced = |state: &str| state == "synced";
+    if cluster.peers.len() > MAX_PEERS {
+        let synced = cluster.peers.iter().filter(|peer| is_synced(&peer.state)).count();
+        return format!("{synced}/{} synced", cluster.peers.len());
+    }
+    list(cluster.peers.iter().map(|peer| {
+        let name = escaped(&peer.name);
+        if is_synced(&peer.state) {
+            format!("{name} {}", millis(peer.round_trip_micros))
+        } else {
+            Tone::Bad.paint(format!("{name} {}", escaped(&peer.state)))
+        }
+    }))
+}
+
+fn replica_row(cluster: &GetStatusResponse, replica: &ReplicaStatus) -> [String; 5] {
+    let roles = [(replica.leader, "store leader"), (replica.publisher, "publisher")];
+    [
+        escaped(&cluster.cluster),
+        escaped(&replica.name),
+        if replica.ready { Tone::Good.paint("Ready") } else { Tone::Bad.paint("NotReady") },
+        list(roles.into_iter().filter(|(has_role, _)| *has_role).map(|(_, role)| role.to_owned())),
+        escaped(&replica.url),
+    ]
+}
+
+/// Returns a line for each problem, with the next command, or the good news.
+fn problems(answers: &Answers) -> String {
+    let mut lines: Vec<String> = answers.clusters.iter().flat_map(problems_of).collect();
+    lines.extend(
+        answers.unreachable.iter().map(|unreachable| format!("{} {}", Mark::Bad, unreachable.reason)),
+    );
+    let warnings = services_without_backends(answers).map(|service| {
+        let command = Tone::Command.paint("clusterctl services");
+        format!("{} service {service} has no healthy backends: {command}", Mark::Warning)
+    });
+    let warnings: Vec<_> = warnings.collect();
+    if lines.is_empty() {
+        let checked = if warnings.is_empty() { "" } else { " in clusters, nodes and their connections" };
+        lines.push(format!("{} no problems found{checked}{}", Mark::Good, next_step(&answers.clusters)));
+    }
+    lines.extend(warnings);
+    lines.join("\n")
+}
+
+fn problems_of(cluster: &GetStatusResponse) -> Vec<String> {
+    let mut by_code: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    // An older apiserver sends no codes.
+    let codes = cluster.problem_codes.iter().map(String::as_str).chain(std::iter::repeat(""));
+    for (problem, code) in cluster.problems.iter().zip(codes) {
+        by_code.entry(code).or_default().push(problem);
+    }
+    let name = escaped(&cluster.cluster);
+    let mut lines = Vec::new();
+    for (code, problems) in by_code {
+        let shown = problems.iter().take(MAX_OF_A_KIND);
+        lines.extend(shown.map(|problem| format!("{} cluster {name}: {}", Mark::Bad, escaped(problem))));
+        if let Some(more @ 1..) = problems.len().checked_sub(MAX_OF_A_KIND) {
+            lines.push(format!("  and {more} more like this: clusterctl check {name}"));
+        }
+        if !code.is_empty() {
+            let command = format!("clusterctl explain {}", escaped(code));
+            lines.push(format!("  {}", Tone::Command.paint(command)));
+        }
+    }
+    lines
+}
+
+/// What a user may want to do while all is well.
+fn next_step(clusters: &[GetStatusResponse]) -> String {
+    match clusters {
+        [first, second, ..] if clusters.iter().all(|cluster| cluster.peers.is_empty()) => {
+            let command =
+                format!("clusterctl connect {} {}", escaped(&first.cluster), escaped(&second.cluster));
+            format!("; the clusters are not connected: {}", Tone::Command.paint(command))
+        }
+        _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster(problems: &[(&str, &str)]) -> GetStatusResponse {
+        GetStatusResponse {
+            cluster: "a".to_owned(),
+            problems: problems.iter().map(|(_, text)| (*text).to_owned()).collect(),
+            problem_codes: problems.iter().map(|(code, _)| (*code).to_owned()).collect(),
+            ..GetStatusResponse::default()
+        }
+    }
+
+    #[test]
+    fn problems_of_a_kind_share_their_next_step() {
+        let problem = |code| (code, "no answer");
+        let lines = problems_of(&cluster(&[[problem("M0306"); 5].as_slice(), &[problem("M0302")]].concat()));
+        assert_eq!(lines.len(), 2 + 3 + 2, "{lines:?}");
+        assert!(lines[1].contains("clusterctl explain M0302"), "{lines:?}");
+        assert!(lines[5].contains("and 2 more"), "{lines:?}");
+        let old = GetStatusResponse { problem_codes: vec![], ..cluster(&[problem("")]) };
+        assert_eq!(problems_of(&old).len(), 1);
+    }
+}

@@ -1,0 +1,126 @@
+//! `clusterctl top`: the traffic of services.
+
+use std::cmp::Reverse;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use landbridge_output::{Listing, Mark, eprintln, escaped};
+use serde::Serialize;
+
+use crate::client::traffic::{Latency, ServiceTraffic, by_service};
+use crate::commands::services::shares;
+use crate::terminal::cells::{list, millis};
+use crate::terminal::reading::{Answers, Question, Reading, SUMMARY};
+
+/// The time that is measured.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Show how much services are called, with errors and latency
+///
+/// Counts new connections within the last 10 seconds, and those that would have been: calls without a backend, and dropped
+/// packets. The latency is the time from the first packet to the first response.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Top {
+    #[command(flatten)]
+    reading: Reading,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # Show the busiest services first, until Ctrl-C
+  clusterctl top --watch
+
+  # Show which packets were dropped
+  clusterctl top -o wide";
+
+/// A service in the output for programs.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Row<'a> {
+    service: &'a str,
+    period_seconds: f64,
+    #[serde(flatten)]
+    traffic: &'a ServiceTraffic,
+    latency: Latency,
+}
+
+impl Top {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let question = Question { status: SUMMARY, traffic: PERIOD };
+        let nothing = "no service was called within the last 10 seconds";
+        self.reading.list(question, nothing, |answers| {
+            for cluster in &answers.without_traffic {
+                eprintln!(
+                    "{} the traffic of cluster {} is unknown: it does not record flows, or responds slowly",
+                    Mark::Warning,
+                    escaped(cluster)
+                );
+            }
+            listing(answers)
+        })
+    }
+}
+
+fn listing(answers: &Answers) -> anyhow::Result<Listing> {
+    let mut rows = Listing::new(
+        "ServiceTrafficList",
+        &["SERVICE", "CONNECTIONS/S", "DROPS/S", "P50", "P99", "SERVED BY"],
+        &["DROP REASONS"],
+    );
+    let period = Duration::from_millis(answers.traffic.interval_millis.into()).max(Duration::from_secs(1));
+    #[expect(clippy::cast_precision_loss, reason = "only a few digits are shown")]
+    let rate = |count: u64| format!("{:.1}", count as f64 / period.as_secs_f64());
+    let mut services: Vec<_> = by_service(&answers.traffic).into_iter().collect();
+    services.sort_by_key(|(_, traffic)| Reverse(traffic.total()));
+    for (service, traffic) in &services {
+        let latency = traffic.latency();
+        let row = Row { service, period_seconds: period.as_secs_f64(), traffic, latency };
+        let cells = vec![
+            escaped(service),
+            rate(traffic.total()),
+            rate(traffic.drops.values().sum()),
+            millis(latency.p50_micros),
+            millis(latency.p99_micros),
+            shares(&traffic.connections),
+            list(traffic.drops.iter().map(|(reason, packets)| format!("{} {packets}", escaped(reason)))),
+        ];
+        rows.push(escaped(service), &row, cells)?;
+    }
+    Ok(rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_agent_api::traffic::{DropCount, Edge, LatencyBucket, WatchResponse, Workload};
+    use landbridge_output::Format;
+
+    use super::*;
+
+    #[test]
+    fn the_busiest_service_comes_first() {
+        let edge = |service: &str, cluster: &str, connections| Edge {
+            service: service.to_owned(),
+            destination: Some(Workload { cluster: cluster.to_owned(), ..Workload::default() }),
+            connections,
+            latencies: vec![LatencyBucket { up_to_micros: 1536, count: connections }],
+            ..Edge::default()
+        };
+        let denied = DropCount { name: "Policy denied".to_owned(), packets: 5, ..DropCount::default() };
+        let edges = vec![
+            Edge { drops: vec![denied], latencies: vec![], ..edge("shop/db", "b", 0) },
+            edge("shop/cart", "a", 90),
+            edge("shop/cart", "b", 10),
+            edge("", "b", 1000),
+        ];
+        let traffic = WatchResponse { interval_millis: 10_000, edges, ..WatchResponse::default() };
+        let rows = listing(&Answers { traffic, ..Answers::default() }).unwrap();
+        let text = rows.render(Format::Wide, &[]).unwrap();
+        let lines: Vec<_> = text.lines().skip(1).map(|line| line.split("  ").map(str::trim)).collect();
+        let cells = lines.into_iter().map(|line| line.filter(|cell| !cell.is_empty()).collect::<Vec<_>>());
+        let cells: Vec<_> = cells.collect();
+        assert_eq!(cells[0], ["shop/cart", "10.0", "0.0", "1.54 ms", "1.54 ms", "a 90 %, b 10 %", "-"]);
+        assert_eq!(cells[1], ["shop/db", "0.0", "0.5", "-", "-", "-", "Policy denied 5"]);
+    }
+}

@@ -1,0 +1,103 @@
+//! `clusterctl ui`: shows the map of the mesh in a browser.
+//!
+//! ```text
+//! browser ── HTTP on 127.0.0.1 ──► server ─┬─ files      from the admin API of an apiserver
+//!                                          ├─ /events    status and traffic of all clusters, as they change
+//!                                          ├─ /flows     as `clusterctl observe`
+//!                                          └─ /why       as `clusterctl why`
+//! ```
+//!
+//! [`page`] decides which cluster serves the page, and [`access`] who may read the data.
+
+mod access;
+mod client_user;
+mod clusters;
+mod flows;
+mod page;
+mod server;
+mod state;
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::{Command, Stdio};
+
+use anyhow::Context as _;
+use clap::Args;
+use landbridge_output::{Tone, eprintln, print_line};
+use tokio::net::TcpListener;
+
+use self::access::Access;
+use self::clusters::Clusters;
+use self::page::Page;
+use self::server::Server;
+use crate::runtime;
+use crate::terminal::completion::clusters;
+use crate::terminal::reading::Asking;
+
+/// Show a live map of the mesh in a browser: connections, latencies and dropped packets
+///
+/// The apiservers serve the page. This command forwards it to this machine until Ctrl-C.
+/// Only you can open it, with the link that this command prints.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Ui {
+    #[command(flatten)]
+    asking: Asking,
+    /// Port on 127.0.0.1 [default: any free port]
+    #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "PORT")]
+    port: u16,
+    /// Use the page of this cluster, if the clusters have different versions [default: the page that they have in common]
+    #[arg(long, value_name = "CLUSTER", add = clusters())]
+    page_from: Option<String>,
+    /// Only print the link
+    #[arg(long)]
+    no_browser: bool,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # The map of all clusters of the configuration
+  clusterctl ui
+
+  # On another machine: forward the port, then open the link in your browser
+  ssh -t -L 8800:127.0.0.1:8800 admin@host clusterctl ui --port 8800 --no-browser";
+
+impl Ui {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
+        let contexts = self.asking.contexts()?;
+        let chosen = self.page_from.as_ref().map(|name| self.asking.files().find(name)).transpose()?;
+        runtime()?.block_on(async {
+            let sources = if chosen.is_some() { chosen.as_slice() } else { &contexts };
+            let page = Page::load(sources, self.asking.timeout()).await?;
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
+            let listener = TcpListener::bind(address).await;
+            let listener = listener.with_context(|| format!("--port: cannot listen at {address}"))?;
+            let address = listener.local_addr().context("the page has no address")?;
+            let access = Access::new()?;
+            let link = format!("http://{address}/#token={}", access.token());
+            let clusters = Clusters::new(contexts, self.asking.timeout());
+            let server = Server::new(access, page, clusters.state(), self.asking.files().clone())?;
+            // Programs read the last word.
+            print_line(format_args!("Map, until Ctrl-C: {}", Tone::Command.paint(&link)))?;
+            if !self.no_browser {
+                open_browser(&link);
+            }
+            tokio::select! {
+                never = clusters.watch() => never,
+                ended = server.run(listener) => ended,
+                signal = tokio::signal::ctrl_c() => Ok(signal?),
+            }
+        })
+    }
+}
+
+/// Opens the link in the browser of the desktop, if there is one. Root has none.
+fn open_browser(link: &str) {
+    if rustix::process::geteuid().is_root() {
+        return;
+    }
+    let mut open = Command::new("xdg-open");
+    let started = open.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    if started.is_err() {
+        eprintln!("No browser was found: open the link yourself");
+    }
+}

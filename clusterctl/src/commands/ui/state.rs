@@ -1,0 +1,43 @@
+//! The state of all clusters, as the page needs it.
+
+use landbridge_apiserver_api::v1::{DrainStatus, FailoverStatus, GetStatusResponse, ServiceStatus};
+use serde::Serialize;
+
+use crate::terminal::reading::Unreachable;
+
+/// Only fields that the page shows. The others change all the time, and each change is sent.
+#[derive(Serialize)]
+pub(super) struct Status {
+    pub(super) clusters: Vec<ClusterState>,
+    pub(super) unreachable: Vec<Unreachable>,
+}
+
+#[derive(Serialize)]
+pub(super) struct ClusterState {
+    cluster: String,
+    nodes: Vec<NodeState>,
+    services: Vec<ServiceStatus>,
+    problems: Vec<String>,
+    drains: Vec<DrainStatus>,
+    failovers: Vec<FailoverStatus>,
+}
+
+#[derive(Serialize)]
+struct NodeState {
+    name: String,
+    reporting: bool,
+}
+
+impl From<GetStatusResponse> for ClusterState {
+    fn from(status: GetStatusResponse) -> Self {
+        let nodes = status.nodes.into_iter();
+        Self {
+            cluster: status.cluster,
+            nodes: nodes.map(|node| NodeState { name: node.name, reporting: node.reporting }).collect(),
+            services: status.services,
+            problems: status.problems,
+            drains: status.drains,
+            failovers: status.failovers,
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! `clusterctl why`: says why a connection fails, and how to repair it.
+//!
+//! ```text
+//! names ─► sender's cluster ─► its node: Depart ─┬─► receiver's cluster ─► its node: Arrive ─┬─► answer
+//!                                                └─► …                                       ┘
+//! ```
+//!
+//! This program calls both clusters itself, so that no cluster has to trust another one with its policies.
+
+mod answer;
+mod clusters;
+mod print;
+mod target;
+
+use std::process::ExitCode;
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use landbridge_agent_api::trace::destination::Kind;
+use landbridge_agent_api::trace::{DepartRequest, Destination, FindRequest, FindResponse};
+use landbridge_output::{Format, print_line};
+use serde_json::Value;
+use tokio::net::lookup_host;
+use tonic::Code;
+
+use self::answer::{Answer, NodeStep};
+use self::clusters::Clusters;
+use self::target::Protocol;
+pub(crate) use self::target::{Name, Target};
+use crate::client::contexts::Contexts;
+use crate::runtime;
+
+/// Explain why a connection fails
+///
+/// Follows a new connection from the client to the server: policies, service, route, and what the BPF maps of both nodes say
+/// about it. Names the first obstacle and how to repair it. Sends no packet to the server.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Why {
+    /// The client: CLUSTER/NAMESPACE/POD, or CLUSTER/NODE
+    #[arg(value_name = "CLIENT")]
+    from: String,
+    /// The server: a pod or service as CLUSTER/NAMESPACE/NAME:PORT, CLUSTER/NODE:PORT, an IP address, or a name outside
+    ///
+    /// Without a cluster, a service is that of the client's cluster, with its backends in all clusters.
+    #[arg(value_name = "SERVER[:PORT]")]
+    to: String,
+    /// Protocol of the connection [default: tcp, or that after the port, such as :53/udp]
+    #[arg(long, value_enum)]
+    protocol: Option<Protocol>,
+    /// The server is a pod, even if a service has the same name
+    #[arg(long)]
+    pod: bool,
+    /// Print a policy that allows the connection, for the cluster whose policies deny it
+    #[arg(long)]
+    policy: bool,
+    /// Output format
+    #[arg(short, long, value_parser = Format::without_columns(), default_value = "table", value_name = "FORMAT")]
+    output: Format,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # Why does a pod of cluster a not reach the database of cluster b?
+  clusterctl why a/shop/web-1 b/shop/db:5432
+
+  # Allow it with a new policy in cluster b
+  clusterctl why a/shop/web-1 b/shop/db:5432 --policy | kubectl --context b apply -f -
+
+  # A service, a name server by UDP, an address outside, and ping
+  clusterctl why a/shop/web-1 shop/cart
+  clusterctl why a/shop/web-1 kube-system/kube-dns:53/udp
+  clusterctl why a/shop/web-1 192.0.2.1:443
+  clusterctl why a/node1 b/node2 --protocol icmp
+
+Exit codes:
+  0  the connection is allowed
+  1  failure
+  3  an obstacle was found
+  5  a cluster or node did not respond, so that a part of the answer is missing";
+
+/// Returns the document that `clusterctl why FROM TO -o json` prints.
+pub(crate) async fn explain(from: String, to: String, contexts: Contexts) -> anyhow::Result<Value> {
+    let (protocol, pod, policy, output) = (None, false, false, Format::Json);
+    let why = Why { from, to, protocol, pod, policy, output, contexts };
+    let (from, to) = why.targets()?;
+    let answer = why.ask(&from, &to, &mut Clusters::new(&why.contexts)).await?;
+    serde_json::to_value(answer).context("cannot write the answer as JSON")
+}
+
+impl Why {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let (from, to) = self.targets()?;
+        let (answer, clusters) = runtime()?.block_on(async {
+            let mut clusters = Clusters::new(&self.contexts);
+            let answer = self.ask(&from, &to, &mut clusters).await?;
+            anyhow::Ok((answer, clusters))
+        })?;
+        if self.policy {
+            print::policy(&answer)?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        match self.output.document(&answer)? {
+            Some(document) => print_line(document.trim_end())?,
+            None => print::answer(&answer, &clusters)?,
+        }
+        Ok(answer.exit_code())
+    }
+
+    fn targets(&self) -> anyhow::Result<(Target, Target)> {
+        let is_cluster = |name: &str| self.contexts.find(name).is_ok();
+        let (from, to) = (Target::parse(&self.from, is_cluster)?, Target::parse(&self.to, is_cluster)?);
+        if from.port.is_some() {
+            bail!("{}: the client has no port, because each connection uses another one", self.from);
+        }
+        Ok((from, to))
+    }
+
+    async fn ask(&self, from: &Target, to: &Target, clusters: &mut Clusters<'_>) -> anyhow::Result<Answer> {
+        let (context, request) = match &from.name {
+            Name::Object { cluster, name } => {
+                let context = match cluster {
+                    Some(cluster) => cluster.clone(),
+                    None => clusters.only(&self.from)?,
+                };
+                (context, DepartRequest { pod: name.clone(), ..DepartRequest::default() })
+            }
+            Name::Node { cluster, node } => {
+                (cluster.clone(), DepartRequest { node: node.clone(), ..DepartRequest::default() })
+            }
+            Name::Address(_) | Name::Host(_) => {
+                bail!("{}: the client is a pod, CLUSTER/NAMESPACE/POD, or a node, CLUSTER/NODE", self.from)
+            }
+        };
+        let client = clusters.open(&context).await?;
+        let protocol = self.protocol.or(to.protocol).unwrap_or(Protocol::Tcp);
+        let mut answer = Answer::new(&self.from, &self.to, protocol);
+        let destination = self.destination(&client, to, clusters, &mut answer).await?;
+        let Some(destination) = destination else { return Ok(answer) };
+        let port = match (protocol, to.port) {
+            (Protocol::Icmp, _) => ECHO_REQUEST,
+            (_, Some(port)) => port.into(),
+            (_, None) if matches!(destination.kind, Some(Kind::Service(_))) => 0,
+            (_, None) => bail!("name the port of the server, such as {}:80", self.to),
+        };
+        let destination = Some(destination);
+        let request = DepartRequest { destination, protocol: protocol.number(), port, ..request };
+        let member = clusters.member(&client).context("the cluster of the client is open")?;
+        match member.cluster.trace().depart(request).await {
+            Ok(response) => answer.add_departure(response.into_inner(), &client),
+            Err(status) => match status.code() {
+                Code::NotFound | Code::FailedPrecondition => {
+                    answer.steps.push(NodeStep::failed(&client, "source", status.message(), SOURCE_ADVICE));
+                }
+                Code::Unavailable => answer.unknown.push(format!("{:#}", member.cluster.error(&status))),
+                _ => return Err(member.cluster.error(&status)),
+            },
+        }
+        answer.follow_arrivals(clusters).await;
+        answer.add_policy_problems(clusters).await;
+        Ok(answer)
+    }
+
+    /// Finds out what the server is. `None` if it does not exist, or cannot answer.
+    async fn destination(
+        &self,
+        client: &str,
+        to: &Target,
+        clusters: &mut Clusters<'_>,
+        answer: &mut Answer,
+    ) -> anyhow::Result<Option<Destination>> {
+        let of = |cluster: &str, kind| Some(Destination { cluster: cluster.to_owned(), kind: Some(kind) });
+        let (context, name) = match &to.name {
+            Name::Address(address) => return Ok(of("", Kind::Address(address.to_string()))),
+            Name::Host(host) => return Ok(of("", Kind::Address(resolve(host, &mut answer.notes).await?))),
+            Name::Node { cluster, node } => {
+                let cluster = clusters.open(cluster).await.unwrap_or_else(|_| cluster.clone());
+                return Ok(of(&cluster, Kind::Node(node.clone())));
+            }
+            Name::Object { cluster, name } => (cluster, name),
+        };
+        let owner = match context {
+            None => Ok(client.to_owned()),
+            Some(context) => clusters.open(context).await,
+        };
+        let owner = match owner {
+            Ok(owner) => owner,
+            Err(error) => {
+                answer.unknown.push(format!("{error:#}"));
+                // The client's cluster has copies of the records.
+                let is_service = !self.pod && find(clusters, client, name).await?.is_service;
+                let kind = if is_service { Kind::Service(name.clone()) } else { Kind::Pod(name.clone()) };
+                return Ok(of(context.as_deref().unwrap_or_default(), kind));
+            }
+        };
+        let found = find(clusters, &owner, name).await?;
+        let FindResponse { pod, is_service, service_ports, is_node: _ } = found;
+        // If a service and a pod have the same name, the port decides.
+        let is_of_service = to.port.is_none_or(|port| service_ports.contains(&port.into()));
+        if is_service && !self.pod && (is_of_service || pod.is_none()) {
+            if pod.is_some() {
+                answer.notes.push(format!("{name} is a service and a pod: use --pod for the pod"));
+            }
+            let only_there = if owner == client { "" } else { &owner };
+            return Ok(of(only_there, Kind::Service(name.clone())));
+        }
+        let Some(pod) = pod else {
+            let text =
+                format!("cluster {owner} has no pod{} {name}", if self.pod { "" } else { " or service" });
+            answer.steps.push(NodeStep::failed(
+                &owner,
+                "destination",
+                &text,
+                "check the name and the namespace",
+            ));
+            return Ok(None);
+        };
+        if pod.node.is_empty() || pod.problem == "has ended" {
+            let text = format!("pod {owner}/{name} {}", pod.problem);
+            answer.steps.push(NodeStep::failed(
+                &owner,
+                "destination",
+                &text,
+                "look at the events of the pod",
+            ));
+            return Ok(None);
+        }
+        if !pod.problem.is_empty() {
+            answer.notes.push(format!("pod {owner}/{name} {}, so that services do not use it", pod.problem));
+        }
+        if pod.host_network {
+            return Ok(of(&owner, Kind::Node(pod.node)));
+        }
+        Ok(of(&owner, Kind::Pod(name.clone())))
+    }
+}
+
+/// The type of an ICMP echo request.
+const ECHO_REQUEST: u32 = 8;
+const SOURCE_ADVICE: &str = "check the name of the client, and that it runs";
+
+async fn find(clusters: &Clusters<'_>, cluster: &str, name: &str) -> anyhow::Result<FindResponse> {
+    let member = clusters.member(cluster).with_context(|| format!("cluster {cluster} does not respond"))?;
+    let found = member.cluster.trace().find(FindRequest { name: name.to_owned() }).await;
+    Ok(found.map_err(|status| member.cluster.error(&status))?.into_inner())
+}
+
+/// Resolves a name outside of the mesh on this machine.
+async fn resolve(host: &str, notes: &mut Vec<String>) -> anyhow::Result<String> {
+    let found = lookup_host((host, 0)).await.with_context(|| {
+        format!("cannot resolve {host}; write a service as NAMESPACE/NAME or CLUSTER/NAMESPACE/NAME")
+    })?;
+    let mut addresses: Vec<_> = found.map(|address| address.ip()).collect();
+    addresses.sort_unstable();
+    let address = addresses.first().with_context(|| format!("{host} has no address"))?;
+    notes.push(format!("{host} has the address {address} on this machine; pods may get another one"));
+    Ok(address.to_string())
+}

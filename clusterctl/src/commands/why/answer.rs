@@ -1,0 +1,233 @@
+//! The answer of all nodes together.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+
+use landbridge_agent_api::trace::{ArriveRequest, DepartResponse, Obstacle, Packet, RecentDrops, Step, Way};
+
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+use super::clusters::Clusters;
+use super::target::Protocol;
+use crate::terminal::reading::SUMMARY;
+use crate::{PARTIAL, PROBLEMS};
+
+/// The document that `-o json` prints.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Answer {
+    api_version: &'static str,
+    kind: &'static str,
+    pub(super) from: String,
+    pub(super) to: String,
+    pub(super) protocol: String,
+    /// `None` if a part of the answer is missing, and the others found no obstacle.
+    pub(super) allowed: Option<bool>,
+    /// The steps until there is an address to send packets to.
+    pub(super) steps: Vec<NodeStep>,
+    /// One for each backend of a service, otherwise one.
+    pub(super) ways: Vec<WayAnswer>,
+    /// Number of further backends, which were not examined.
+    pub(super) omitted: u32,
+    /// Why parts of the answer are missing.
+    pub(super) unknown: Vec<String>,
+    /// What may be interesting besides.
+    pub(super) notes: Vec<String>,
+}
+
+/// A step with the node that it happens on.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct NodeStep {
+    /// CLUSTER/NODE, or only the cluster.
+    pub(super) node: String,
+    #[serde(flatten)]
+    pub(super) step: Step,
+}
+
+/// The way to one receiver.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct WayAnswer {
+    pub(super) receiver: String,
+    /// CLUSTER/NODE; empty outside of the mesh.
+    pub(super) node: String,
+    pub(super) address: String,
+    pub(super) port: u32,
+    pub(super) allowed: Option<bool>,
+    pub(super) steps: Vec<NodeStep>,
+    pub(super) drops: Vec<NodeDrops>,
+    #[serde(skip)]
+    cluster: String,
+    #[serde(skip)]
+    node_name: String,
+    /// What arrives at the receiver's node.
+    #[serde(skip)]
+    packet: Option<Packet>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct NodeDrops {
+    pub(super) node: String,
+    #[serde(flatten)]
+    pub(super) drops: RecentDrops,
+}
+
+impl NodeStep {
+    pub(super) fn failed(node: &str, name: &str, text: &str, advice: &str) -> Self {
+        let obstacle = Some(Obstacle { advice: advice.to_owned(), ..Obstacle::default() });
+        Self { node: node.to_owned(), step: Step { name: name.to_owned(), text: text.to_owned(), obstacle } }
+    }
+
+    fn all(node: &str, steps: Vec<Step>) -> impl Iterator<Item = Self> {
+        steps.into_iter().map(move |step| Self { node: node.to_owned(), step })
+    }
+
+    pub(super) const fn is_obstacle(&self) -> bool {
+        self.step.obstacle.is_some()
+    }
+}
+
+impl Answer {
+    pub(super) fn new(from: &str, to: &str, protocol: Protocol) -> Self {
+        Self {
+            api_version: "landbridge.io/v1alpha1",
+            kind: "ConnectionTrace",
+            from: from.to_owned(),
+            to: to.to_owned(),
+            protocol: format!("{protocol:?}").to_uppercase(),
+            allowed: Some(false),
+            steps: Vec::new(),
+            ways: Vec::new(),
+            omitted: 0,
+            unknown: Vec::new(),
+            notes: Vec::new(),
+        }
+    }
+
+    pub(super) fn add_departure(&mut self, response: DepartResponse, client: &str) {
+        let node = format!("{client}/{}", response.node);
+        self.steps.extend(NodeStep::all(&node, response.steps));
+        self.omitted = response.omitted;
+        self.ways.extend(response.ways.into_iter().map(|way| WayAnswer::new(way, &node)));
+    }
+
+    /// Asks the nodes of all receivers at the same time.
+    pub(super) async fn follow_arrivals(&mut self, clusters: &mut Clusters<'_>) {
+        let mut calls = JoinSet::new();
+        for (number, way) in self.ways.iter_mut().enumerate() {
+            let Some(packet) = way.packet.take() else { continue };
+            match clusters.find(&way.cluster).await {
+                Ok(member) => {
+                    let (mut trace, cluster) = (member.cluster.trace(), member.cluster.clone());
+                    let request = ArriveRequest { node: way.node_name.clone(), packet: Some(packet) };
+                    calls.spawn(async move {
+                        let response = trace.arrive(request).await;
+                        (number, response.map_err(|status| cluster.error(&status)))
+                    });
+                }
+                Err(error) => way.miss(&mut self.unknown, &error),
+            }
+        }
+        while let Some(Ok((number, response))) = calls.join_next().await {
+            let way = &mut self.ways[number];
+            match response {
+                Ok(response) => {
+                    let response = response.into_inner();
+                    way.steps.extend(NodeStep::all(&way.node, response.steps));
+                    way.add_drops(&way.node.clone(), response.drops);
+                    if response.blocked_connections > 0 {
+                        self.notes.push(format!(
+                            "{} connections from before are open, but their packets are dropped at {}, too: restart the client",
+                            response.blocked_connections, way.node
+                        ));
+                    }
+                }
+                Err(error) => way.miss(&mut self.unknown, &error),
+            }
+        }
+        self.conclude();
+    }
+
+    /// Adds what the clusters report about the policies that deny the connection: a part that cannot be evaluated allows
+    /// nothing.
+    pub(super) async fn add_policy_problems(&mut self, clusters: &Clusters<'_>) {
+        let policies = self.obstacles().flat_map(|(step, obstacle)| {
+            let cluster = step.node.split('/').next().unwrap_or_default();
+            obstacle.policies.iter().map(move |policy| (cluster.to_owned(), policy.clone()))
+        });
+        let mut by_cluster: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (cluster, policy) in policies {
+            // The number of the rule is not part of the name.
+            let name = policy.split(" (").next().unwrap_or_default();
+            by_cluster.entry(cluster).or_default().insert(format!("{name}: "));
+        }
+        for (cluster, names) in by_cluster {
+            let Some(member) = clusters.member(&cluster) else { continue };
+            let Ok(status) = member.cluster.api.clone().get_status(SUMMARY).await else {
+                continue;
+            };
+            let problems = status.into_inner().problems.into_iter();
+            self.notes.extend(problems.filter(|problem| names.iter().any(|name| problem.contains(name))));
+        }
+    }
+
+    fn conclude(&mut self) {
+        for way in &mut self.ways {
+            if way.steps.iter().any(NodeStep::is_obstacle) {
+                way.allowed = Some(false);
+            }
+        }
+        let is_blocked = self.steps.iter().any(NodeStep::is_obstacle)
+            || self.ways.iter().any(|way| way.allowed == Some(false));
+        let is_complete = self.unknown.is_empty() && self.ways.iter().all(|way| way.allowed.is_some());
+        self.allowed = if is_blocked { Some(false) } else { is_complete.then_some(true) };
+    }
+
+    /// The obstacles with their steps, in the order of the connection.
+    pub(super) fn obstacles(&self) -> impl Iterator<Item = (&NodeStep, &Obstacle)> {
+        let steps = self.steps.iter().chain(self.ways.iter().flat_map(|way| &way.steps));
+        steps.filter_map(|step| Some((step, step.step.obstacle.as_ref()?)))
+    }
+
+    pub(super) fn exit_code(&self) -> ExitCode {
+        match self.allowed {
+            Some(true) => ExitCode::SUCCESS,
+            Some(false) => ExitCode::from(PROBLEMS),
+            None => ExitCode::from(PARTIAL),
+        }
+    }
+}
+
+impl WayAnswer {
+    fn new(way: Way, sender: &str) -> Self {
+        let node = if way.node.is_empty() { String::new() } else { format!("{}/{}", way.cluster, way.node) };
+        let mut answer = Self {
+            receiver: way.receiver,
+            node,
+            address: way.address,
+            port: way.port,
+            allowed: Some(true),
+            steps: NodeStep::all(sender, way.steps).collect(),
+            drops: Vec::new(),
+            cluster: way.cluster,
+            node_name: way.node,
+            packet: way.packet,
+        };
+        answer.add_drops(sender, way.drops);
+        answer
+    }
+
+    fn add_drops(&mut self, node: &str, drops: Option<RecentDrops>) {
+        self.drops.extend(drops.map(|drops| NodeDrops { node: node.to_owned(), drops }));
+    }
+
+    /// Notes that the receiver's part is missing.
+    fn miss(&mut self, unknown: &mut Vec<String>, error: &anyhow::Error) {
+        self.allowed = None;
+        let reason = format!("{error:#}");
+        if !unknown.contains(&reason) {
+            unknown.push(reason);
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Completion in shells, with the names of clusters and services.
+//!
+//! `source <(COMPLETE=bash clusterctl)` enables it. The shell then calls this program for each completion. kubectl calls
+//! `kubectl_complete-landbridge` instead, which is a link to this program.
+
+use std::env;
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Command;
+use clap_complete::engine::{ArgValueCandidates, CompletionCandidate, complete};
+use landbridge_apiserver_api::checks::{ALL, Check};
+use landbridge_apiserver_api::v1::GetStatusRequest;
+use landbridge_output::print_line;
+use tokio::time::timeout;
+
+use crate::client::contexts::Contexts;
+use crate::client::mesh;
+use crate::runtime;
+
+/// The name under which kubectl looks for completions of `kubectl landbridge` (kubectl, "Plugins").
+const KUBECTL_COMPLETION: &str = "kubectl_complete-landbridge";
+/// Tells kubectl not to complete names of files (cobra, `ShellCompDirectiveNoFileComp`).
+const NO_FILES: &str = ":4";
+/// A shell waits for this.
+const SERVICES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Completes the name of a cluster.
+pub(crate) fn clusters() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| {
+        Contexts::from_environment().names().into_iter().map(CompletionCandidate::new).collect()
+    })
+}
+
+/// Completes the name of a global service.
+pub(crate) fn services() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| known_services(false).unwrap_or_default())
+}
+
+/// Completes the name of a service, global or not.
+pub(crate) fn all_services() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| known_services(true).unwrap_or_default())
+}
+
+fn known_services(all: bool) -> anyhow::Result<Vec<CompletionCandidate>> {
+    let mut names: Vec<String> = runtime()?.block_on(async {
+        let mut found = Vec::new();
+        let ask = async {
+            for member in
+                mesh::Mesh::open(&Contexts::from_environment(), &[], SERVICES_TIMEOUT / 2).await.members
+            {
+                let mut api = member.cluster.api;
+                let status = api
+                    .get_status(GetStatusRequest { without_paths: true, without_services: false })
+                    .await?
+                    .into_inner();
+                let services = status.services.into_iter().filter(|service| service.global || all);
+                found.extend(services.map(|service| format!("{}/{}", service.namespace, service.name)));
+            }
+            anyhow::Ok(())
+        };
+        let _ = timeout(SERVICES_TIMEOUT, ask).await;
+        found
+    });
+    names.sort();
+    names.dedup();
+    Ok(names.into_iter().map(CompletionCandidate::new).collect())
+}
+
+/// Answers kubectl, if it has called this program for a completion. Returns whether it has.
+pub(crate) fn answer_kubectl(command: &mut Command) -> anyhow::Result<bool> {
+    let mut args: Vec<OsString> = env::args_os().collect();
+    let name = args.first().and_then(|program| Path::new(program).file_name());
+    if name.is_none_or(|name| name != KUBECTL_COMPLETION) {
+        return Ok(false);
+    }
+    let (last, folder) = (args.len().saturating_sub(1), env::current_dir().ok());
+    args[0] = "clusterctl".into();
+    for candidate in complete(command, args, last, folder.as_deref())? {
+        let help = candidate.get_help().map(|help| format!("\t{help}")).unwrap_or_default();
+        print_line(format_args!("{}{help}", candidate.get_value().display()))?;
+    }
+    print_line(NO_FILES)?;
+    Ok(true)
+}
+
+/// Completes the code of a check.
+pub(crate) fn checks() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| {
+        let candidate = |check: &Check| CompletionCandidate::new(check.code).help(Some(check.healthy.into()));
+        ALL.iter().map(candidate).collect()
+    })
+}

@@ -1,0 +1,251 @@
+//! What all commands that read the state of clusters have in common: flags, calls, and repetition.
+
+pub(crate) mod calls;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::join_all;
+use landbridge_agent_api::TrafficTotals;
+use landbridge_agent_api::traffic::WatchResponse;
+use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse};
+use landbridge_output::{
+    Format, Listing, Mark, clear_screen, disable_pager, eprintln, escaped_lines, print_paged,
+};
+use serde::Serialize;
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::client::admin::{Cluster, in_time};
+use crate::client::contexts::{ClusterContext, Contexts};
+use crate::client::traffic::{missing, recent};
+use crate::terminal::completion::clusters;
+use crate::{PARTIAL, PROBLEMS, runtime};
+
+/// Time between two looks with `--watch`.
+pub(crate) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A request without the details of nodes and services, for commands that do not show them.
+pub(crate) const SUMMARY: GetStatusRequest = GetStatusRequest { without_paths: true, without_services: true };
+
+/// What a command wants to know.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Question {
+    pub(crate) status: GetStatusRequest,
+    /// Also the traffic of this time until now. Zero for none.
+    pub(crate) traffic: Duration,
+}
+
+impl From<GetStatusRequest> for Question {
+    fn from(status: GetStatusRequest) -> Self {
+        Self { status, traffic: Duration::ZERO }
+    }
+}
+
+/// The flags of commands that ask several clusters.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Asking {
+    /// Contexts of the kubeconfig, names in the configuration, or addresses of admin APIs [default: all clusters of the
+    /// configuration; without one, those of `demo up`, the cluster of this machine, or that of the current context]
+    #[arg(value_name = "CLUSTER", add = clusters())]
+    clusters: Vec<String>,
+    /// The same as CLUSTER, for the habits of kubectl
+    #[arg(long, value_name = "CLUSTER", conflicts_with = "clusters", add = clusters(), hide_short_help = true)]
+    context: Option<String>,
+    /// Longest wait for a cluster
+    #[arg(long, default_value = "3s", value_name = "DURATION")]
+    timeout: humantime::Duration,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+/// The flags of commands that read the state of clusters.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Reading {
+    #[command(flatten)]
+    asking: Asking,
+    /// Output format
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
+    pub(crate) output: Format,
+    /// Print again when something has changed, until Ctrl-C
+    #[arg(short, long)]
+    watch: bool,
+}
+
+/// The responses of all clusters.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Answers {
+    pub(crate) clusters: Vec<GetStatusResponse>,
+    pub(crate) unreachable: Vec<Unreachable>,
+    /// Empty if the question was not about it.
+    pub(crate) traffic: WatchResponse,
+    /// Clusters whose traffic is missing in there.
+    pub(crate) without_traffic: Vec<String>,
+}
+
+/// A cluster that does not respond.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Unreachable {
+    pub(crate) name: String,
+    pub(crate) reason: String,
+}
+
+/// What a command prints, and whether it has found problems.
+pub(crate) struct Shown {
+    pub(crate) text: String,
+    pub(crate) has_problems: bool,
+}
+
+impl Answers {
+    fn exit_code(&self, has_problems: bool) -> ExitCode {
+        match (self.clusters.is_empty(), self.unreachable.is_empty()) {
+            (true, _) => ExitCode::FAILURE,
+            (false, false) => ExitCode::from(PARTIAL),
+            (false, true) if has_problems => ExitCode::from(PROBLEMS),
+            (false, true) => ExitCode::SUCCESS,
+        }
+    }
+}
+
+impl Reading {
+    /// Asks all clusters at the same time, and prints what `show` returns.
+    pub(crate) fn run(
+        &self,
+        question: impl Into<Question>,
+        show: impl Fn(&Answers) -> anyhow::Result<Shown>,
+    ) -> anyhow::Result<ExitCode> {
+        let question = question.into();
+        runtime()?.block_on(async {
+            let mut last = None;
+            loop {
+                let answers = self.asking.ask(question).await?;
+                let Shown { text, has_problems } = show(&answers)?;
+                if last.as_ref() != Some(&text) {
+                    if self.watch {
+                        clear_screen()?;
+                        disable_pager();
+                    }
+                    print_paged(&text)?;
+                    if self.output.is_excerpt() {
+                        answers.report_unreachable();
+                    }
+                    last = Some(text);
+                }
+                if !self.watch {
+                    return Ok(answers.exit_code(has_problems));
+                }
+                sleep(WATCH_INTERVAL).await;
+            }
+        })
+    }
+
+    /// [`Reading::run`] for a command that prints a list. `nothing` describes an empty one.
+    pub(crate) fn list(
+        &self,
+        question: impl Into<Question>,
+        nothing: &str,
+        list: impl Fn(&Answers) -> anyhow::Result<Listing>,
+    ) -> anyhow::Result<ExitCode> {
+        self.run(question, |answers| {
+            let list = list(answers)?;
+            let text = list.render(self.output, &[("unreachable", json!(answers.unreachable))])?;
+            if self.output.is_for_people() {
+                answers.report_unreachable();
+                if list.is_empty() && !answers.clusters.is_empty() {
+                    eprintln!("{nothing}");
+                }
+            }
+            Ok(Shown { text, has_problems: false })
+        })
+    }
+}
+
+impl Asking {
+    pub(crate) fn timeout(&self) -> Duration {
+        *self.timeout
+    }
+
+    /// Returns the flags that select the files with the names of clusters.
+    pub(crate) const fn files(&self) -> &Contexts {
+        &self.contexts
+    }
+
+    /// Finds the clusters that the user means.
+    pub(crate) fn contexts(&self) -> anyhow::Result<Vec<ClusterContext>> {
+        self.contexts.find_all(&[&self.clusters, self.context.as_slice()].concat())
+    }
+
+    /// Asks all clusters at the same time. The order of the responses is that of the clusters.
+    pub(crate) async fn ask(&self, question: impl Into<Question>) -> anyhow::Result<Answers> {
+        let (question, contexts) = (question.into(), self.contexts()?);
+        let is_alone = contexts.len() == 1;
+        // The traffic must not keep the status from its user.
+        let longest = *self.timeout / 2;
+        let ask = async |context: ClusterContext| {
+            let name = context.name.clone();
+            self.in_time(&name, answer(context, question, is_alone, longest)).await
+        };
+        let (mut answers, mut traffic) = (Answers::default(), TrafficTotals::default());
+        for answer in join_all(contexts.into_iter().map(ask)).await {
+            match answer {
+                Ok((status, measured)) => {
+                    match measured {
+                        Some(measured) => traffic.add(measured),
+                        None if question.traffic.is_zero() => {}
+                        None => answers.without_traffic.push(status.cluster.clone()),
+                    }
+                    answers.clusters.push(status);
+                }
+                Err(error) => answers.unreachable.push(error),
+            }
+        }
+        answers.traffic = traffic.finish(usize::MAX);
+        Ok(answers)
+    }
+
+    /// Waits for the answer of a cluster, for `--timeout` at most.
+    async fn in_time<T>(
+        &self,
+        name: &str,
+        answer: impl Future<Output = anyhow::Result<T>>,
+    ) -> Result<T, Unreachable> {
+        let answer = in_time(name, *self.timeout, answer).await;
+        answer.map_err(|error| Unreachable {
+            name: name.to_owned(),
+            reason: escaped_lines(&format!("{error:#}")),
+        })
+    }
+}
+
+impl Answers {
+    /// Names the clusters that did not respond, and the nodes whose traffic is missing.
+    pub(crate) fn report_unreachable(&self) {
+        for Unreachable { reason, .. } in &self.unreachable {
+            eprintln!("{} {reason}", Mark::Bad);
+        }
+        if let Some(names) = missing(&self.traffic) {
+            eprintln!("{} the traffic of {names} is missing", Mark::Warning);
+        }
+    }
+}
+
+/// Asks a cluster. If it is the only one, its traffic includes that of connected clusters.
+async fn answer(
+    context: ClusterContext,
+    question: Question,
+    is_alone: bool,
+    longest: Duration,
+) -> anyhow::Result<(GetStatusResponse, Option<WatchResponse>)> {
+    let cluster = Cluster::open(context).await?;
+    let mut api = cluster.api.clone();
+    let traffic = async {
+        if question.traffic.is_zero() {
+            return None;
+        }
+        recent(&cluster, question.traffic, !is_alone, longest).await
+    };
+    let (status, traffic) = tokio::join!(api.get_status(question.status), traffic);
+    Ok((status.map_err(|status| cluster.error(&status))?.into_inner(), traffic))
+}
