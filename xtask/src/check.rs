@@ -1,6 +1,7 @@
 //! `cargo xtask check`: the static checks of CI.
 
 mod cargo_deny;
+mod layers;
 mod report;
 
 use std::process::{Command, ExitCode};
@@ -8,7 +9,7 @@ use std::process::{Command, ExitCode};
 use crate::{cargo, process, setup, workspace};
 use report::{Outcome, Report};
 
-/// Check format, lints, licences, advisories and documentation, like CI
+/// Check format, layers, lints, licences, advisories and documentation, like CI
 ///
 /// Runs all checks, even if one fails, and ends with a summary.
 #[derive(clap::Args)]
@@ -20,6 +21,7 @@ pub(crate) fn run(_: &Args) -> ExitCode {
     let mut report = Report::default();
     report.record("format", || stream(cargo::cargo().args(["fmt", "--all", "--check"])));
     report.record("format, bpf/programs", check_bpf_format);
+    report.record("layers", check_layers);
     report.record("lints", || {
         let arguments = ["clippy", "--workspace", "--all-targets", "--locked", "--", "--deny", "warnings"];
         stream(cargo::cargo().args(arguments))
@@ -43,6 +45,14 @@ fn check_bpf_format() -> Outcome {
         return Outcome::Skipped("there is no bpf/programs/Cargo.toml".to_owned());
     }
     stream(cargo::cargo().args(["fmt", "--check", "--manifest-path"]).arg(manifest))
+}
+
+fn check_layers() -> Outcome {
+    match layers::violations(&workspace::root()) {
+        Ok(lines) if lines.is_empty() => Outcome::Ok,
+        Ok(lines) => Outcome::Failed(format!("imports against the layers\n  {}", lines.join("\n  "))),
+        Err(error) => Outcome::Failed(format!("{error:#}")),
+    }
 }
 
 /// Runs a command and shows its output.
