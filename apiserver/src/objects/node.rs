@@ -1,5 +1,8 @@
 //! Nodes.
 
+pub mod types;
+mod validation;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -19,6 +22,8 @@ pub struct Node {
     pub boot_id: String,
 }
 
+/// Pod CIDRs that Landbridge assigned to a node without `spec.podCIDRs`, separated by commas.
+pub const POD_CIDRS_ANNOTATION: &str = "landbridge.io/pod-cidrs";
 /// Label with the zone of a node (Kubernetes, "Well-Known Labels").
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 

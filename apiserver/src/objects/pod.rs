@@ -1,5 +1,8 @@
 //! Pods. A cluster has many, so that a pod takes little memory.
 
+pub mod types;
+mod validation;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;

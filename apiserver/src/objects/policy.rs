@@ -1,8 +1,15 @@
 //! Network policies, before the selectors include the policy's own namespace and cluster.
 
+mod cilium;
+mod kubernetes;
+mod label_selector;
+mod part;
+
 use std::fmt;
 
 use landbridge_kvstore_schema::{ObjectName, Policy};
+
+use super::Kind;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedPolicy {
@@ -43,12 +50,16 @@ pub enum PolicyKind {
 impl PolicyKind {
     pub const ALL: [Self; 3] = [Self::Cilium, Self::CiliumClusterwide, Self::Kubernetes];
 
+    pub const fn kind(self) -> Kind {
+        match self {
+            Self::Cilium => Kind::CiliumNetworkPolicy,
+            Self::CiliumClusterwide => Kind::CiliumClusterwideNetworkPolicy,
+            Self::Kubernetes => Kind::NetworkPolicy,
+        }
+    }
+
     /// Returns the `kind` field of the manifest.
     pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Cilium => "CiliumNetworkPolicy",
-            Self::CiliumClusterwide => "CiliumClusterwideNetworkPolicy",
-            Self::Kubernetes => "NetworkPolicy",
-        }
+        self.kind().name()
     }
 }

@@ -5,15 +5,13 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 use tracing::debug;
 
 use super::document::Document;
 use super::locate::locate;
 use super::problem::Position;
-use crate::objects::{
-    EndpointSlice, Endpoints, FieldError, FieldPath, NamedPolicy, Namespace, Node, Object, ObjectId, Pod,
-    Service, ServicePolicy, Warnings,
-};
+use crate::objects::{FieldError, FieldPath, Kind, Object, ObjectId, Reader, Warnings};
 
 /// The content of a document.
 #[derive(Debug)]
@@ -41,7 +39,7 @@ struct Header {
     api_version: Option<String>,
     kind: Option<String>,
     metadata: Option<Metadata>,
-    /// Of a Helm chart. No object has this field.
+    /// Only `Chart.yaml` of a Helm chart has a name at the top level.
     name: Option<IgnoredAny>,
 }
 
@@ -52,7 +50,7 @@ impl Header {
         match (&self.api_version, &self.kind) {
             (Some(_), Some(_)) => false,
             (Some(_), None) => self.name.is_some() && !has_name,
-            (None, Some(kind)) => !is_supported(kind) && !kind.ends_with("List"),
+            (None, Some(kind)) => supported(kind).is_none() && !kind.ends_with("List"),
             (None, None) => self.metadata.is_none(),
         }
     }
@@ -70,20 +68,6 @@ struct TypeMeta {
     api_version: String,
     kind: String,
 }
-
-/// Supported kinds with their API version.
-const KINDS: [(&str, &str); 10] = [
-    ("Namespace", "v1"),
-    ("Node", "v1"),
-    ("Pod", "v1"),
-    ("Service", "v1"),
-    ("EndpointSlice", "discovery.k8s.io/v1"),
-    ("Endpoints", "v1"),
-    ("CiliumNetworkPolicy", "cilium.io/v2"),
-    ("CiliumClusterwideNetworkPolicy", "cilium.io/v2"),
-    ("NetworkPolicy", "networking.k8s.io/v1"),
-    ("GlobalServicePolicy", "landbridge.io/v1alpha1"),
-];
 
 /// An object as its document declares it.
 pub(super) struct DeclaredObject<'a> {
@@ -129,15 +113,15 @@ fn declared_as<'a>(
         return vec![Err(located_error(&document, &error))];
     };
     match object_type.kind.strip_suffix("List") {
-        Some(kind) if kind.is_empty() || is_supported(kind) => {
+        Some(kind) if kind.is_empty() || supported(kind).is_some() => {
             declared_in_list(&document, kind, object_type.api_version.clone())
         }
         _ => vec![Ok(DeclaredObject { document, object_type, metadata })],
     }
 }
 
-fn is_supported(kind: &str) -> bool {
-    KINDS.into_iter().any(|(supported, _)| supported == kind)
+fn supported(kind: &str) -> Option<Kind> {
+    Kind::named(kind).filter(|kind| kind.is_in_manifests())
 }
 
 /// Reads a list of objects: `List` as kubectl writes it, or `PodList` as the API returns it, whose items have
@@ -162,49 +146,48 @@ impl DeclaredObject<'_> {
         self.metadata.id(&self.object_type.kind)
     }
 
-    /// Returns whether the kind of the object is supported.
+    /// Returns the kind of the object, or `None` if it is not supported.
     ///
     /// # Errors
     /// If only another version of the kind is.
-    pub(super) fn is_supported(&self) -> Result<bool, ManifestError> {
+    pub(super) fn kind(&self) -> Result<Option<Kind>, ManifestError> {
         let TypeMeta { api_version, kind } = &self.object_type;
-        let Some((_, version)) = KINDS.into_iter().find(|(supported, _)| supported == kind) else {
-            return Ok(false);
-        };
+        let Some(known) = supported(kind) else { return Ok(None) };
+        let version = known.api_version();
         let group =
             |version: &str| version.rsplit_once('/').map_or_else(String::new, |(group, _)| group.to_owned());
         if group(version) != group(api_version) {
-            return Ok(false); // a kind of another project with the same name
+            return Ok(None); // a kind of another project with the same name
         }
         if version != api_version {
             let message = format!("unsupported version {api_version} of {kind}, use {version}");
             return Err(ManifestError { position: None, message });
         }
-        Ok(true)
+        Ok(Some(known))
     }
 }
 
 fn read_object(object: &DeclaredObject<'_>) -> Manifest {
     let DeclaredObject { document, object_type: TypeMeta { api_version, kind }, .. } = object;
     let id = object.id();
-    match object.is_supported() {
-        Ok(true) => {}
+    let kind = match object.kind() {
+        Ok(Some(kind)) => kind,
         // Its author expects it to protect pods.
-        Ok(false) if kind.ends_with("NetworkPolicy") => {
+        Ok(None) if kind.ends_with("NetworkPolicy") => {
             let message = format!(
                 "{kind} of {api_version} is not supported and has no effect, use NetworkPolicy of networking.k8s.io/v1"
             );
             let warning = located_error(document, &FieldPath::of(&["apiVersion"]).error(message));
             return Manifest::Valid(id, None, vec![warning]);
         }
-        Ok(false) => {
+        Ok(None) => {
             debug!(kind, api_version, "ignored an object of an unsupported kind");
             return Manifest::Ignored;
         }
         Err(error) => return Manifest::Invalid(id, error),
-    }
+    };
     let mut warnings = Warnings::new();
-    match self::object(kind, document, &mut warnings) {
+    match kind.read_with(ReadDocument(document, &mut warnings)) {
         Ok(object) => {
             let warnings = warnings.into_iter().map(|note| located_error(document, &note)).collect();
             Manifest::Valid(id, object.map(Box::new), warnings)
@@ -215,45 +198,39 @@ fn read_object(object: &DeclaredObject<'_>) -> Manifest {
 
 impl Metadata {
     fn id(&self, kind: &str) -> ObjectId {
-        let is_cluster_scoped = matches!(kind, "Namespace" | "Node" | "CiliumClusterwideNetworkPolicy");
+        let is_cluster_scoped = supported(kind).is_some_and(|kind| !kind.is_namespaced());
         let namespace = self.namespace.as_deref().filter(|namespace| !namespace.is_empty());
         let namespace = (!is_cluster_scoped).then(|| namespace.unwrap_or("default"));
         ObjectId::new(kind, namespace, self.name.as_deref().unwrap_or_default())
     }
 }
 
-/// Wraps a converted object of one kind.
-fn of<T>(
-    converted: Result<Option<T>, FieldError>,
-    wrap: fn(Arc<T>) -> Object,
-) -> Result<Option<Object>, FieldError> {
-    Ok(converted?.map(Arc::new).map(wrap))
-}
+/// Reads the object of a document.
+struct ReadDocument<'a>(&'a Document, &'a mut Warnings);
 
-fn object(kind: &str, document: &Document, warnings: &mut Warnings) -> Result<Option<Object>, ManifestError> {
-    let object = match kind {
-        "Namespace" => of(Namespace::from_kubernetes(parse(document)?, warnings), Object::Namespace),
-        "Node" => of(Node::from_kubernetes(parse(document)?, warnings), Object::Node),
-        "Pod" => of(Pod::from_kubernetes(parse(document)?, warnings), Object::Pod),
-        "Service" => of(Service::from_kubernetes(parse(document)?, warnings), Object::Service),
-        "EndpointSlice" => {
-            of(EndpointSlice::from_kubernetes(parse(document)?, warnings), Object::EndpointSlice)
-        }
-        "Endpoints" => of(Endpoints::from_kubernetes(parse(document)?, warnings), Object::Endpoints),
-        "GlobalServicePolicy" => {
-            let policy = ServicePolicy::from_kubernetes(&parse(document)?, warnings);
-            of(policy.map(Some), Object::ServicePolicy)
-        }
-        "NetworkPolicy" => {
-            of(NamedPolicy::from_network_policy(&parse(document)?, warnings).map(Some), Object::Policy)
-        }
-        _ => {
-            let clusterwide = kind == "CiliumClusterwideNetworkPolicy";
-            let policy = NamedPolicy::from_cilium(&parse(document)?, clusterwide, warnings);
-            of(policy.map(Some), Object::Policy)
-        }
-    };
-    object.map_err(|error| located_error(document, &error))
+impl Reader for ReadDocument<'_> {
+    type Output = Result<Option<Object>, ManifestError>;
+
+    fn typed<K: DeserializeOwned, T: 'static>(
+        self,
+        validate: fn(K, &mut Warnings) -> Result<Option<T>, FieldError>,
+        wrap: fn(Arc<T>) -> Object,
+    ) -> Self::Output {
+        let Self(document, warnings) = self;
+        let object = validate(parse(document)?, warnings).map_err(|error| located_error(document, &error))?;
+        Ok(object.map(Arc::new).map(wrap))
+    }
+
+    fn untyped<T: 'static>(
+        self,
+        validate: fn(&Value, &mut Warnings) -> Result<T, FieldError>,
+        wrap: fn(Arc<T>) -> Object,
+    ) -> Self::Output {
+        let Self(document, warnings) = self;
+        let object =
+            validate(&parse(document)?, warnings).map_err(|error| located_error(document, &error))?;
+        Ok(Some(wrap(Arc::new(object))))
+    }
 }
 
 fn located_error(document: &Document, error: &FieldError) -> ManifestError {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::objects::{ObjectMap, Objects, Pod};
+use crate::objects::{Kind, Objects, Pod};
 use crate::source::brake::{Brake, Removal};
 
 /// The hint of a problem about them.
@@ -29,12 +29,11 @@ impl DirectoryBrake {
         let earlier =
             self.earlier.take().filter(|(since, _)| was_holding || now.duration_since(*since) < WINDOW);
         let last = removals(known, next);
-        let in_window = earlier.as_ref().map_or(last, |(_, earlier)| removals(earlier, next));
+        let in_window = earlier.as_ref().map_or_else(|| last.clone(), |(_, earlier)| removals(earlier, next));
         // Administrators remove nodes one after the other.
-        let in_window = in_window.map(|removal| Removal { are_nodes: false, ..removal });
-        let continued =
-            in_window.into_iter().zip(last).filter(|(_, last)| last.missing > 0).map(|(all, _)| all);
-        let holds = self.brake.holds(last.into_iter().chain(continued), now);
+        let continued = in_window.iter().zip(&last).filter(|(_, last)| last.missing > 0);
+        let continued = continued.map(|(all, _)| Removal { are_nodes: false, ..*all });
+        let holds = self.brake.holds(last.iter().copied().chain(continued), now);
         if holds || (!was_holding && in_window.iter().any(|removal| removal.missing > 0)) {
             self.earlier = earlier.or_else(|| Some((now, Arc::clone(known))));
         }
@@ -55,21 +54,9 @@ pub(super) fn addresses<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> HashSet<
 }
 
 /// Returns the objects of each kind that are in `known` but not in `next`.
-fn removals(known: &Objects, next: &Objects) -> [Removal; 8] {
-    fn of<K: Ord + Clone, T>(known: &ObjectMap<K, T>, next: &ObjectMap<K, T>) -> Removal {
-        let missing = known.keys().filter(|name| !next.contains_key(*name)).count();
-        Removal { missing, known: known.len(), are_nodes: false }
-    }
-    [
-        of(&known.namespaces, &next.namespaces),
-        Removal { are_nodes: true, ..of(&known.nodes, &next.nodes) },
-        of(&known.pods, &next.pods),
-        of(&known.services, &next.services),
-        of(&known.endpoint_slices, &next.endpoint_slices),
-        of(&known.endpoints, &next.endpoints),
-        of(&known.policies, &next.policies),
-        of(&known.service_policies, &next.service_policies),
-    ]
+fn removals(known: &Objects, next: &Objects) -> Vec<Removal> {
+    let of_kind = |(kind, known, missing)| Removal { missing, known, are_nodes: kind == Kind::Node };
+    known.missing_in(next).into_iter().map(of_kind).collect()
 }
 
 /// Copies objects from `known` that `next` lacks. Leaves out a pod if another pod has its address now.
@@ -78,17 +65,7 @@ fn keep_missing(known: &Objects, next: &mut Objects) {
     let is_free = |pod: &Pod| pod.addresses.iter().all(|address| !taken.contains(address));
     let pods = known.pods.iter().filter(|(_, pod)| is_free(pod));
     let pods = pods.map(|(name, pod)| (name.clone(), Arc::clone(pod))).collect();
-    fn keep<K: Ord + Clone, T>(known: &ObjectMap<K, T>, next: &mut ObjectMap<K, T>) {
-        *next = std::mem::take(next).union(known.clone());
-    }
-    keep(&known.namespaces, &mut next.namespaces);
-    keep(&known.nodes, &mut next.nodes);
-    keep(&pods, &mut next.pods);
-    keep(&known.services, &mut next.services);
-    keep(&known.endpoint_slices, &mut next.endpoint_slices);
-    keep(&known.endpoints, &mut next.endpoints);
-    keep(&known.policies, &mut next.policies);
-    keep(&known.service_policies, &mut next.service_policies);
+    next.add_missing(Objects { pods, ..known.clone() });
 }
 
 #[cfg(test)]

@@ -137,7 +137,7 @@ fn declared_policy(
         return Ok(None);
     };
     let named = |error| (Some(id.clone()), error);
-    if !declared.is_supported().map_err(named)? {
+    if declared.kind().map_err(named)?.is_none() {
         return Ok(None);
     }
     let object = manifest::parse(&declared.document).map_err(named)?;

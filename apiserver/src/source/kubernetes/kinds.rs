@@ -16,83 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, sleep_until};
 
-use crate::objects::{
-    EndpointSlice, FieldError, FieldPath, GlobalServicePolicy, NamedPolicy, Namespace, Node, Object,
-    ObjectId, Pod, PolicyKind, Service, ServiceCidr, ServicePolicy, Warnings,
-};
-
-/// The kinds that are watched.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
-    Namespace,
-    Node,
-    Pod,
-    Service,
-    EndpointSlice,
-    ServiceCidr,
-    NetworkPolicy,
-    CiliumNetworkPolicy,
-    CiliumClusterwideNetworkPolicy,
-    GlobalServicePolicy,
-}
-
-impl Kind {
-    pub(super) const ALL: [Self; 10] = [
-        Self::Namespace,
-        Self::Node,
-        Self::Pod,
-        Self::Service,
-        Self::EndpointSlice,
-        Self::ServiceCidr,
-        Self::NetworkPolicy,
-        Self::CiliumNetworkPolicy,
-        Self::CiliumClusterwideNetworkPolicy,
-        Self::GlobalServicePolicy,
-    ];
-
-    /// Returns the resource as in RBAC rules: `<plural>.<group>`.
-    pub(super) const fn resource(self) -> &'static str {
-        match self {
-            Self::Namespace => "namespaces",
-            Self::Node => "nodes",
-            Self::Pod => "pods",
-            Self::Service => "services",
-            Self::EndpointSlice => "endpointslices.discovery.k8s.io",
-            Self::ServiceCidr => "servicecidrs.networking.k8s.io",
-            Self::NetworkPolicy => "networkpolicies.networking.k8s.io",
-            Self::CiliumNetworkPolicy => "ciliumnetworkpolicies.cilium.io",
-            Self::CiliumClusterwideNetworkPolicy => "ciliumclusterwidenetworkpolicies.cilium.io",
-            Self::GlobalServicePolicy => "globalservicepolicies.landbridge.io",
-        }
-    }
-
-    /// Returns the `kind` field of its objects.
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Namespace => "Namespace",
-            Self::Node => "Node",
-            Self::Pod => "Pod",
-            Self::Service => "Service",
-            Self::EndpointSlice => "EndpointSlice",
-            Self::ServiceCidr => "ServiceCIDR",
-            Self::NetworkPolicy => "NetworkPolicy",
-            Self::CiliumNetworkPolicy => "CiliumNetworkPolicy",
-            Self::CiliumClusterwideNetworkPolicy => "CiliumClusterwideNetworkPolicy",
-            Self::GlobalServicePolicy => "GlobalServicePolicy",
-        }
-    }
-
-    /// Whether a cluster may not have this kind: without its CRD, or before Kubernetes 1.33.
-    const fn is_optional(self) -> bool {
-        matches!(
-            self,
-            Self::ServiceCidr
-                | Self::CiliumNetworkPolicy
-                | Self::CiliumClusterwideNetworkPolicy
-                | Self::GlobalServicePolicy
-        )
-    }
-}
+use crate::objects::{FieldError, FieldPath, Kind, Object, ObjectId, PolicyKind, Reader, Warnings};
 
 /// An event of the watch of one kind.
 #[derive(Debug)]
@@ -126,22 +50,6 @@ pub(super) struct Applied {
     pub(super) reference: ObjectReference,
 }
 
-/// Returns how the API calls a kind of policies.
-fn policy_resource(kind: PolicyKind) -> ApiResource {
-    let cilium = |plural: &str| ApiResource {
-        group: "cilium.io".to_owned(),
-        version: "v2".to_owned(),
-        api_version: "cilium.io/v2".to_owned(),
-        kind: kind.as_str().to_owned(),
-        plural: plural.to_owned(),
-    };
-    match kind {
-        PolicyKind::Kubernetes => ApiResource::erase::<k8s_openapi::api::networking::v1::NetworkPolicy>(&()),
-        PolicyKind::Cilium => cilium("ciliumnetworkpolicies"),
-        PolicyKind::CiliumClusterwide => cilium("ciliumclusterwidenetworkpolicies"),
-    }
-}
-
 /// Reads all policies once, as their authors wrote them. A cluster without Cilium's kinds has none of them.
 ///
 /// # Errors
@@ -151,7 +59,7 @@ pub(in super::super) async fn list_policy_objects(
 ) -> Result<Vec<(PolicyKind, Value)>, kube::Error> {
     let mut objects = Vec::new();
     for kind in PolicyKind::ALL {
-        let api = Api::<DynamicObject>::all_with(client.clone(), &policy_resource(kind));
+        let api = Api::<DynamicObject>::all_with(client.clone(), &kind.kind().resource());
         let listed = match api.list(&ListParams::default()).await {
             Err(kube::Error::Api(status)) if status.code == 404 => continue,
             listed => listed?,
@@ -166,64 +74,44 @@ pub(in super::super) async fn list_policy_objects(
 
 /// Watches all kinds.
 pub(super) fn watch_all(client: &Client) -> SelectAll<BoxStream<'static, KindEvent>> {
-    let [namespaced, clusterwide, network_policy] =
-        [PolicyKind::Cilium, PolicyKind::CiliumClusterwide, PolicyKind::Kubernetes].map(policy_resource);
-    let service_policy = ApiResource::erase::<GlobalServicePolicy>(&());
-    select_all([
-        typed(client, Kind::Namespace, Namespace::from_kubernetes, Object::Namespace),
-        typed(client, Kind::Node, Node::from_kubernetes, Object::Node),
-        typed(client, Kind::Pod, Pod::from_kubernetes, Object::Pod),
-        typed(client, Kind::Service, Service::from_kubernetes, Object::Service),
-        typed(client, Kind::EndpointSlice, EndpointSlice::from_kubernetes, Object::EndpointSlice),
-        typed(client, Kind::ServiceCidr, ServiceCidr::from_kubernetes, Object::ServiceCidr),
-        untyped(client, Kind::NetworkPolicy, network_policy, |policy, warnings| {
-            network(NamedPolicy::from_network_policy(policy, warnings))
-        }),
-        untyped(client, Kind::CiliumNetworkPolicy, namespaced, |policy, warnings| {
-            network(NamedPolicy::from_cilium(policy, false, warnings))
-        }),
-        untyped(client, Kind::CiliumClusterwideNetworkPolicy, clusterwide, |policy, warnings| {
-            network(NamedPolicy::from_cilium(policy, true, warnings))
-        }),
-        untyped(client, Kind::GlobalServicePolicy, service_policy, |policy, warnings| {
-            Ok(Object::ServicePolicy(Arc::new(ServicePolicy::from_kubernetes(policy, warnings)?)))
-        }),
-    ])
+    select_all(Kind::watched().map(|kind| kind.read_with(Watch { client: client.clone(), kind })))
 }
 
-fn network(policy: Result<NamedPolicy, FieldError>) -> Result<Object, FieldError> {
-    Ok(Object::Policy(Arc::new(policy?)))
-}
-
-/// Watches a kind that has a type with the fields that are needed.
-fn typed<K, T: 'static>(
-    client: &Client,
+struct Watch {
+    client: Client,
     kind: Kind,
-    convert: fn(K, &mut Warnings) -> Result<Option<T>, FieldError>,
-    wrap: fn(Arc<T>) -> Object,
-) -> BoxStream<'static, KindEvent>
-where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
-{
-    watch(Api::all(client.clone()), kind, (), move |object, warnings| {
-        Ok(convert(object, warnings)?.map(Arc::new).map(wrap))
-    })
 }
 
-/// Watches a kind whose objects are converted one by one, so that an unreadable one affects no other.
-fn untyped(
-    client: &Client,
-    kind: Kind,
-    resource: ApiResource,
-    read: impl Fn(&Value, &mut Warnings) -> Result<Object, FieldError> + Send + 'static,
-) -> BoxStream<'static, KindEvent> {
-    let api = Api::all_with(client.clone(), &resource);
-    watch(api, kind, resource, move |mut object: DynamicObject, warnings| {
-        object.managed_fields_mut().clear();
-        let invalid = |error: serde_json::Error| FieldPath::default().error(error.to_string());
-        let object = serde_json::to_value(object).map_err(invalid)?;
-        read(&object, warnings).map(Some)
-    })
+impl Reader for Watch {
+    type Output = BoxStream<'static, KindEvent>;
+
+    fn typed<K, T: 'static>(
+        self,
+        validate: fn(K, &mut Warnings) -> Result<Option<T>, FieldError>,
+        wrap: fn(Arc<T>) -> Object,
+    ) -> Self::Output
+    where
+        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
+    {
+        watch(Api::all(self.client), self.kind, (), move |object, warnings| {
+            Ok(validate(object, warnings)?.map(Arc::new).map(wrap))
+        })
+    }
+
+    fn untyped<T: 'static>(
+        self,
+        validate: fn(&Value, &mut Warnings) -> Result<T, FieldError>,
+        wrap: fn(Arc<T>) -> Object,
+    ) -> Self::Output {
+        let resource = self.kind.resource();
+        let api = Api::all_with(self.client, &resource);
+        watch(api, self.kind, resource, move |mut object: DynamicObject, warnings| {
+            object.managed_fields_mut().clear();
+            let invalid = |error: serde_json::Error| FieldPath::default().error(error.to_string());
+            let object = serde_json::to_value(object).map_err(invalid)?;
+            Ok(Some(wrap(Arc::new(validate(&object, warnings)?))))
+        })
+    }
 }
 
 fn watch<K>(
@@ -320,7 +208,8 @@ fn status_code(error: &watcher::Error) -> Option<u16> {
 
 /// Describes an error, with the next step if there is one.
 fn failure(kind: Kind, error: &watcher::Error) -> String {
-    let resource = kind.resource();
+    let ApiResource { plural, group, .. } = kind.resource();
+    let resource = if group.is_empty() { plural } else { format!("{plural}.{group}") };
     match status_code(error) {
         Some(401) => format!("the Kubernetes API refuses the credentials for {resource}; check --kubeconfig"),
         Some(403) => format!(

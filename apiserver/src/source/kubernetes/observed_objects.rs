@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ObjectReference;
 
-use super::kinds::{Applied, Change, Kind, KindEvent};
-use crate::objects::{Object, ObjectId, Objects};
+use super::kinds::{Applied, Change, KindEvent};
+use crate::objects::{Kind, Object, ObjectId, Objects};
 use crate::source::Problem;
 use crate::source::brake::{Brake, Removal};
 use crate::source::missing_objects::{HELD, addresses};
@@ -53,7 +53,7 @@ impl ObservedObjects {
     pub(super) fn new() -> Self {
         Self {
             objects: Objects { has_control_plane: true, ..Objects::default() },
-            kinds: Kind::ALL.into_iter().map(|kind| (kind, KindState::default())).collect(),
+            kinds: Kind::watched().map(|kind| (kind, KindState::default())).collect(),
             problems: BTreeMap::new(),
         }
     }
@@ -203,7 +203,7 @@ impl ObservedObjects {
     fn ids(&self, kind: Kind) -> BTreeSet<ObjectId> {
         let is_kind = |id: &ObjectId| id.kind() == kind.name();
         let unusable = self.problems.keys().filter(|id| is_kind(id)).cloned();
-        self.objects.ids(kind.name()).into_iter().chain(unusable).collect()
+        self.objects.ids(kind).into_iter().chain(unusable).collect()
     }
 
     /// Removes all missing objects at once.
@@ -214,7 +214,7 @@ impl ObservedObjects {
 
     /// Removes errors that did not happen again, and objects that were missing for long enough.
     pub(super) fn expire(&mut self, now: Instant) {
-        for kind in Kind::ALL {
+        for kind in Kind::watched() {
             if self.kind(kind).held.is_empty() {
                 self.kind(kind).brake = Brake::default();
             } else {
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn an_incomplete_list_removes_many_objects_only_after_a_while() {
-        let kind = Kind::ALL.into_iter().find(|kind| kind.name() == "Namespace").unwrap();
+        let kind = Kind::Namespace;
         let mut observed = ObservedObjects::new();
         let start = Instant::now();
         let list = |observed: &mut ObservedObjects, numbers: std::ops::Range<usize>| {

@@ -1,8 +1,6 @@
 //! Objects as a Kubernetes control plane and its users make them. None of them affects another object.
 
-use landbridge_apiserver::objects::{
-    EndpointSlice, Namespace, Node, Pod, Service, ServiceCidr, Warnings, kubernetes_types,
-};
+use landbridge_apiserver::objects::{EndpointSlice, Namespace, Node, Pod, Service, ServiceCidr, Warnings};
 use serde_json::json;
 
 use super::support::{check, objects, pod, pod_names, problems};
@@ -91,13 +89,13 @@ fn null_is_accepted_for_every_optional_field() {
     }, "addressType": "IPv4", "endpoints": null, "ports": null});
     let mut warnings = Warnings::new();
     macro_rules! read {
-        ($kind:ident, $slim:ident) => {{
-            let slim: kubernetes_types::$slim = serde_json::from_value(object.clone()).unwrap();
+        ($kind:ident) => {{
+            let slim = serde_json::from_value(object.clone()).unwrap();
             $kind::from_kubernetes(slim, &mut warnings).unwrap().is_some()
         }};
     }
-    assert!(read!(Namespace, Namespace) && read!(Node, Node) && read!(Pod, Pod) && read!(Service, Service));
-    assert!(read!(ServiceCidr, ServiceCidr) && !read!(EndpointSlice, EndpointSlice));
+    assert!(read!(Namespace) && read!(Node) && read!(Pod) && read!(Service));
+    assert!(read!(ServiceCidr) && !read!(EndpointSlice));
     assert_eq!(warnings, []);
 }
 

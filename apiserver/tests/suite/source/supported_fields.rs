@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::{core::v1 as core, discovery::v1 as discovery, networking::v1 as networking};
-use landbridge_apiserver::objects::{FieldError, NamedPolicy, Warnings, kubernetes_types as types};
+use landbridge_apiserver::objects::{FieldError, NamedPolicy, Warnings, endpoint_slice, service};
 use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, MapAccess, SeqAccess, Visitor, value};
 use serde::forward_to_deserialize_any;
 use serde_json::{Value, json};
@@ -38,8 +38,8 @@ fn compare<Read: DeserializeOwned, Api: DeserializeOwned>(kind: &str) {
 
 #[test]
 fn the_documentation_has_all_fields_of_services_and_endpoint_slices() {
-    compare::<types::Service, core::Service>("Service");
-    compare::<types::EndpointSlice, discovery::EndpointSlice>("EndpointSlice");
+    compare::<service::types::Service, core::Service>("Service");
+    compare::<endpoint_slice::types::EndpointSlice, discovery::EndpointSlice>("EndpointSlice");
 }
 
 #[test]

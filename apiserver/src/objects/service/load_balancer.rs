@@ -1,5 +1,7 @@
 //! What a service asks of a load balancer, and what it got.
 
+pub(super) mod validation;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 

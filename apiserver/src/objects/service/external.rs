@@ -9,8 +9,9 @@ use std::num::NonZeroU16;
 
 use landbridge_kvstore_schema::{ExternalAccess, IpPrefix, NODE_PORTS, TrafficPolicy};
 
-use super::{FieldError, FieldPath, Warnings, ip, port, types};
-use crate::objects::cilium_policy::addresses;
+use super::types;
+use crate::objects::fields::addresses;
+use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, port};
 use crate::objects::{ClusterIps, RequestedNodePort};
 
 /// Older alternative to `loadBalancerSourceRanges`, separated by commas.

@@ -6,7 +6,8 @@ use std::ops::RangeInclusive;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use landbridge_kvstore_schema::{HostPort, NamedPort, ObjectName, RateLimits};
 
-use super::{FieldError, FieldPath, Warnings, ip, labels, namespaced_name, port, protocol, types};
+use super::types;
+use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, labels, namespaced_name, port, protocol};
 use crate::objects::{Pod, Readiness};
 
 /// Kubernetes sets this service account if a pod has none.

@@ -1,5 +1,7 @@
 //! Failover settings of a global service, from its annotations or from a `GlobalServicePolicy`.
 
+mod crd;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -7,6 +9,7 @@ use kube::core::{Selector, SelectorExt as _};
 use landbridge_kvstore_schema::{ClusterName, Failover, LoadBalancing, NamespacedName, ObjectName};
 
 use super::Service;
+pub use crd::{GlobalServicePolicy, GlobalServicePolicyStatus, PolicyCondition};
 
 /// Failover settings for several services of a namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,12 +12,12 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::cilium_policy::address_range;
-use super::kubernetes::{end_port, namespaced_name, port, protocol};
+use super::cilium::address_range;
 use super::label_selector::LabelSelector;
-use super::policy_part::{RulePort, parse, read_list, with_effect, with_ports};
-use super::{FieldError, FieldPath, NamedPolicy, PolicyKind, PolicyName, Warnings};
+use super::part::{RulePort, parse, read_list, with_effect, with_ports};
+use crate::objects::fields::{end_port, namespaced_name, port, protocol};
 use crate::objects::label_keys::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
+use crate::objects::{FieldError, FieldPath, NamedPolicy, PolicyKind, PolicyName, Warnings};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -1,10 +1,9 @@
 //! Parses address ranges in policy rules.
 
-use std::net::IpAddr;
-
-use landbridge_kvstore_schema::{IpPrefix, Ipv4Prefix, Ipv6Prefix, PolicyPeer};
+use landbridge_kvstore_schema::PolicyPeer;
 use serde::Deserialize;
 
+use crate::objects::fields::addresses;
 use crate::objects::{FieldError, FieldPath};
 
 #[derive(Debug, Deserialize)]
@@ -38,18 +37,4 @@ pub(in crate::objects) fn address_range(
         }
     });
     Ok(PolicyPeer::Addresses { range, except: except.collect::<Result<_, _>>()?, mesh })
-}
-
-/// Parses an address or a range. Clears the host bits of a range, as Cilium does.
-pub(in crate::objects) fn addresses(path: &FieldPath, text: &str) -> Result<IpPrefix, FieldError> {
-    let invalid = || path.error(format!("invalid address range {text:?}"));
-    let Some((address, len)) = text.split_once('/') else {
-        return text.parse().map(IpPrefix::host).map_err(|_| invalid());
-    };
-    let (address, len) = address.parse::<IpAddr>().ok().zip(len.parse::<u8>().ok()).ok_or_else(invalid)?;
-    let range = match address {
-        IpAddr::V4(address) => Ipv4Prefix::containing(address, len).map(IpPrefix::V4),
-        IpAddr::V6(address) => Ipv6Prefix::containing(address, len).map(IpPrefix::V6),
-    };
-    range.map_err(|_| invalid())
 }

@@ -1,28 +1,17 @@
-//! Converts Kubernetes objects to the types of this crate, and validates them. An error names the invalid
-//! field.
-
-mod cluster_ips;
-mod endpoint_slice;
-mod external;
-mod global_service_policy;
-mod load_balancer;
-mod load_balancing;
-mod pod;
-mod service;
-pub mod types;
+//! Validates the fields that several kinds have. An error names the invalid field.
+//!
+//! In the `types` of a kind, a field that is missing, `null` or not listed never makes an object unreadable.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use landbridge_kvstore_schema::{
-    AddressType, Family, Label, NamespacedName, NodeAddress, ObjectName, Prefix, Protocol,
+    IpPrefix, Ipv4Prefix, Ipv6Prefix, Label, NamespacedName, ObjectName, Protocol,
 };
-
-use super::{Namespace, Node};
-pub use global_service_policy::{GlobalServicePolicy, GlobalServicePolicyStatus, PolicyCondition};
+use serde::{Deserialize, Deserializer};
 
 /// Path of a field in its object. Elements of lists are numbers, from 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,78 +78,8 @@ fn separator(path: &FieldPath) -> &'static str {
 /// Problems of an object that is valid otherwise.
 pub type Warnings = Vec<FieldError>;
 
-const GLOBAL_NAMESPACE: &str = "clustermesh.cilium.io/global";
-/// Pod CIDRs that Landbridge assigned to a node without `spec.podCIDRs`, separated by commas.
-pub const POD_CIDRS_ANNOTATION: &str = "landbridge.io/pod-cidrs";
 /// Maximum length of a namespace name, which is a DNS label without dots (RFC 1123).
 const MAX_LABEL_BYTES: usize = 63;
-
-impl Namespace {
-    /// # Errors
-    /// [`FieldError`] with the first invalid field.
-    pub fn from_kubernetes(object: types::Namespace, _: &mut Warnings) -> Result<Option<Self>, FieldError> {
-        let annotations = object.metadata.annotations.unwrap_or_default();
-        Ok(Some(Self {
-            name: namespace_name(object.metadata.name.as_deref(), "name")?,
-            labels: labels(object.metadata.labels)?,
-            global: annotations.get(GLOBAL_NAMESPACE).is_none_or(|value| value.eq_ignore_ascii_case("true")),
-        }))
-    }
-}
-
-impl Node {
-    /// # Errors
-    /// [`FieldError`] with the first invalid field.
-    pub fn from_kubernetes(object: types::Node, warnings: &mut Warnings) -> Result<Option<Self>, FieldError> {
-        let mut spec = object.spec.unwrap_or_default();
-        if spec.pod_cidr.is_none() && spec.pod_cidrs.iter().flatten().next().is_none() {
-            let assigned = object.metadata.annotations.as_ref().and_then(|all| all.get(POD_CIDRS_ANNOTATION));
-            spec.pod_cidrs = assigned.map(|cidrs| cidrs.split(',').map(str::to_owned).collect());
-        }
-        let status = object.status.unwrap_or_default();
-        let path = FieldPath::of(&["status", "addresses"]);
-        let mut addresses = Vec::new();
-        for (at, address) in status.addresses.iter().flatten().enumerate() {
-            let address_type = match address.address_type.as_deref() {
-                Some("InternalIP") => AddressType::InternalIp,
-                Some("ExternalIP") => AddressType::ExternalIp,
-                _ => continue, // a host name or DNS name
-            };
-            // Kubernetes does not validate them.
-            match ip(&path.index(at).field("address"), address.address.as_deref().unwrap_or_default()) {
-                Ok(ip) => addresses.push(NodeAddress { address_type, ip }),
-                Err(error) => warnings.push(error),
-            }
-        }
-        Ok(Some(Self {
-            name: object_name(&object.metadata)?,
-            labels: labels(object.metadata.labels.clone())?,
-            addresses,
-            pod_cidr: pod_cidr(&spec, |text| !text.contains(':'), Self::MAX_POD_CIDR_LEN)?,
-            pod_cidr6: pod_cidr(&spec, |text| text.contains(':'), Self::MAX_POD_CIDR6_LEN)?,
-            boot_id: status.node_info.and_then(|info| info.boot_id).unwrap_or_default(),
-        }))
-    }
-}
-
-/// Returns the pod CIDR of one family, from `spec.podCIDRs` or `spec.podCIDR`.
-fn pod_cidr<A: Family>(
-    spec: &types::NodeSpec,
-    is_of_family: impl Fn(&str) -> bool,
-    max_len: u8,
-) -> Result<Option<Prefix<A>>, FieldError> {
-    let path = FieldPath::of(&["spec"]);
-    let list = path.field("podCIDRs");
-    let from_list = spec.pod_cidrs.iter().flatten().enumerate().map(|(at, text)| (list.index(at), text));
-    let single = spec.pod_cidr.iter().map(|text| (path.field("podCIDR"), text));
-    let declared = from_list.chain(single).find(|(_, text)| !text.is_empty() && is_of_family(text));
-    let Some((path, text)) = declared else { return Ok(None) };
-    let cidr: Prefix<A> = text.parse().map_err(|error| path.error(format!("{error}")))?;
-    if cidr.len() > max_len {
-        return Err(path.error(format!("{cidr} is too small, use /{max_len} or larger")));
-    }
-    Ok(Some(cidr))
-}
 
 pub(super) fn object_name(metadata: &ObjectMeta) -> Result<ObjectName, FieldError> {
     let path = FieldPath::of(&["metadata", "name"]);
@@ -178,7 +97,7 @@ pub(super) fn namespaced_name(metadata: &ObjectMeta) -> Result<NamespacedName, F
 
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 
-fn namespace_name(name: Option<&str>, field: &str) -> Result<ObjectName, FieldError> {
+pub(super) fn namespace_name(name: Option<&str>, field: &str) -> Result<ObjectName, FieldError> {
     let path = FieldPath::of(&["metadata", field]);
     let name = name.filter(|name| !name.is_empty()).ok_or_else(|| path.error("the namespace has no name"))?;
     ObjectName::new(name)
@@ -243,4 +162,44 @@ pub(super) fn protocol(path: &FieldPath, text: Option<&str>) -> Result<Protocol,
         "SCTP" => Ok(Protocol::Sctp),
         other => Err(path.error(format!("invalid protocol {other:?}, use TCP, UDP or SCTP"))),
     }
+}
+
+/// Parses `metadata` without the fields that are not read, such as the large `managedFields`.
+pub(super) fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ObjectMeta, D::Error> {
+    #[derive(Default, Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Metadata {
+        name: Option<String>,
+        namespace: Option<String>,
+        uid: Option<String>,
+        resource_version: Option<String>,
+        deletion_timestamp: Option<Time>,
+        labels: Option<BTreeMap<String, String>>,
+        annotations: Option<BTreeMap<String, String>>,
+    }
+    let read = Option::<Metadata>::deserialize(deserializer)?.unwrap_or_default();
+    Ok(ObjectMeta {
+        name: read.name,
+        namespace: read.namespace,
+        uid: read.uid,
+        resource_version: read.resource_version,
+        deletion_timestamp: read.deletion_timestamp,
+        labels: read.labels,
+        annotations: read.annotations,
+        ..ObjectMeta::default()
+    })
+}
+
+/// Parses an address or a range. Clears the host bits of a range, as Cilium does.
+pub(super) fn addresses(path: &FieldPath, text: &str) -> Result<IpPrefix, FieldError> {
+    let invalid = || path.error(format!("invalid address range {text:?}"));
+    let Some((address, len)) = text.split_once('/') else {
+        return text.parse().map(IpPrefix::host).map_err(|_| invalid());
+    };
+    let (address, len) = address.parse::<IpAddr>().ok().zip(len.parse::<u8>().ok()).ok_or_else(invalid)?;
+    let range = match address {
+        IpAddr::V4(address) => Ipv4Prefix::containing(address, len).map(IpPrefix::V4),
+        IpAddr::V6(address) => Ipv6Prefix::containing(address, len).map(IpPrefix::V6),
+    };
+    range.map_err(|_| invalid())
 }

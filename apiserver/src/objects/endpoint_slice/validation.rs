@@ -6,7 +6,8 @@ use std::num::NonZeroU16;
 
 use landbridge_kvstore_schema::{ObjectName, Protocol, TopologyHints};
 
-use super::{FieldError, FieldPath, Warnings, ip, namespaced_name, port, protocol, types};
+use super::types;
+use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, namespaced_name, port, protocol};
 use crate::objects::{Endpoint, EndpointSlice, EndpointSubset, Endpoints};
 
 /// Label with the name of the service (KEP-752).

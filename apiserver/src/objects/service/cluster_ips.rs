@@ -3,7 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::external::ServiceType;
-use super::{FieldError, FieldPath, ip, types};
+use super::types;
+use crate::objects::fields::{FieldError, FieldPath, ip};
 use crate::objects::{ClusterIps, RequestedAddress};
 
 /// One value for each address family.

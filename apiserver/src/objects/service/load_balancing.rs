@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{BalanceAlgorithm, ClusterName, LoadBalancing};
 
-use super::{FieldError, FieldPath, Warnings, types};
-use crate::objects::failover::{self, FailoverSettings};
+use super::types;
+use crate::objects::fields::{FieldError, FieldPath, Warnings};
+use crate::objects::service_policy::{self, FailoverSettings};
 
 /// As in Cilium, with `round-robin` as an additional value.
 const ALGORITHM: &str = "service.cilium.io/lb-algorithm";
@@ -54,9 +55,9 @@ pub(super) fn failover_settings(
 ) -> FailoverSettings {
     FailoverSettings {
         weights: annotation(annotations, warnings, WEIGHTS, weights),
-        order: annotation(annotations, warnings, ORDER, |text| failover::order(text.split(','))),
-        min_healthy_percent: annotation(annotations, warnings, MIN_HEALTHY, failover::percentage),
-        slow_start_seconds: annotation(annotations, warnings, SLOW_START, failover::slow_start),
+        order: annotation(annotations, warnings, ORDER, |text| service_policy::order(text.split(','))),
+        min_healthy_percent: annotation(annotations, warnings, MIN_HEALTHY, service_policy::percentage),
+        slow_start_seconds: annotation(annotations, warnings, SLOW_START, service_policy::slow_start),
     }
 }
 

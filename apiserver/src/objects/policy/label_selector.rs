@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use landbridge_kvstore_schema::{LabelExpression, LabelKey, LabelOperator, Selector};
 use serde::Deserialize;
 
-use super::{FieldError, FieldPath};
+use crate::objects::{FieldError, FieldPath};
 
 /// Kubernetes' `LabelSelector`. Unknown fields are refused: without a misspelt field, the selector would
 /// select everything.

@@ -10,9 +10,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{FieldError, FieldPath, Warnings, namespaced_name};
 use crate::objects::ServicePolicy;
-use crate::objects::failover::{self, FailoverSettings};
+use crate::objects::fields::{FieldError, FieldPath, Warnings, namespaced_name};
+use crate::objects::service_policy::{self, FailoverSettings};
 
 /// Failover between clusters for the global services of a namespace.
 ///
@@ -134,7 +134,7 @@ impl ServicePolicy {
         let service = |(at, name): (usize, &String)| {
             ObjectName::new(name).map_err(|error| path.field("services").index(at).error(error.to_string()))
         };
-        let order = order.map(|order| failover::order(order.iter().map(String::as_str)));
+        let order = order.map(|order| service_policy::order(order.iter().map(String::as_str)));
         let weights = weights.map(|weights| weights.into_iter().map(weight).collect::<Result<_, _>>());
         Ok(Self {
             name: namespaced_name(&object.metadata)?,
@@ -144,11 +144,11 @@ impl ServicePolicy {
                 weights: weights.transpose().map_err(invalid("weights"))?,
                 order: order.transpose().map_err(invalid("order"))?,
                 min_healthy_percent: min_healthy
-                    .map(|text| failover::percentage(&text))
+                    .map(|text| service_policy::percentage(&text))
                     .transpose()
                     .map_err(invalid("minHealthy"))?,
                 slow_start_seconds: slow_start
-                    .map(|text| failover::slow_start(&text))
+                    .map(|text| service_policy::slow_start(&text))
                     .transpose()
                     .map_err(invalid("slowStart"))?,
             },

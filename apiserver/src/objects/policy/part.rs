@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_path_to_error::Segment;
 
-use super::{FieldError, FieldPath, Warnings};
+use crate::objects::{FieldError, FieldPath, Warnings};
 
 /// Parses the value of a field. An error names the innermost invalid field.
 pub(super) fn parse<T: DeserializeOwned>(path: &FieldPath, value: &Value) -> Result<T, FieldError> {

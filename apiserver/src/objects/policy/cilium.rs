@@ -19,14 +19,15 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
-use super::kubernetes::{namespaced_name, object_name};
 use super::label_selector::LabelSelector;
-use super::policy_part::{RulePort, parse, read_list, with_effect, with_ports};
-use super::{FieldError, FieldPath, NamedPolicy, PolicyKind, PolicyName, Warnings};
+use super::part::{RulePort, parse, read_list, with_effect, with_ports};
+use crate::objects::fields::{namespaced_name, object_name};
 use crate::objects::label_keys::NAMESPACE_LABEL;
+use crate::objects::{FieldError, FieldPath, NamedPolicy, PolicyKind, PolicyName, Warnings};
 
+use crate::objects::fields::addresses;
 use addresses::CidrRule;
-pub(super) use addresses::{address_range, addresses};
+pub(super) use addresses::address_range;
 use icmp::icmp_types;
 use ports::ports;
 

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::external::ServiceType;
-use super::{FieldPath, Warnings, ip, types};
+use crate::objects::fields::{FieldPath, Warnings, ip};
+use crate::objects::service::external::ServiceType;
+use crate::objects::service::types;
 use crate::objects::{AddressCondition, LoadBalancer};
 
 /// Annotations with requested addresses, separated by commas: those of Cilium and of other load balancers.
@@ -17,7 +18,7 @@ const REQUESTS: [&str; 5] = [
 ];
 
 /// Returns `None` for a service that neither has the type `LoadBalancer` nor had it before.
-pub(super) fn load_balancer(
+pub(in crate::objects::service) fn load_balancer(
     object: &types::Service,
     spec: &types::ServiceSpec,
     service_type: ServiceType,

@@ -7,11 +7,11 @@ use landbridge_kvstore_schema::{Affinity, ExternalAccess};
 
 use super::cluster_ips::cluster_ips;
 use super::external::{ServiceType, external, external_ips, load_balancers, node_port, traffic_policy};
-use super::load_balancer::load_balancer;
+use super::load_balancer::validation::load_balancer;
 use super::load_balancing::{failover_settings, load_balancing};
-use super::{FieldError, FieldPath, Warnings, labels, namespaced_name, object_name, port, protocol, types};
-use crate::objects::cilium_policy::addresses;
-use crate::objects::{RequestedNodePort, Service, ServiceCidr, ServicePort, TargetPort, TrafficDistribution};
+use super::types;
+use crate::objects::fields::{FieldError, FieldPath, Warnings, labels, namespaced_name, port, protocol};
+use crate::objects::{RequestedNodePort, Service, ServicePort, TargetPort, TrafficDistribution};
 
 /// Annotations of a service, each with its older name (Cilium `pkg/annotation`).
 const GLOBAL: [&str; 2] = ["service.cilium.io/global", "io.cilium/global-service"];
@@ -87,17 +87,6 @@ impl Service {
             load_balancer: load_balancer(&object, spec, service_type, warnings),
             labels: labels(object.metadata.labels)?,
         }))
-    }
-}
-
-impl ServiceCidr {
-    /// # Errors
-    /// [`FieldError`] with the first invalid field.
-    pub fn from_kubernetes(object: types::ServiceCidr, _: &mut Warnings) -> Result<Option<Self>, FieldError> {
-        let path = FieldPath::of(&["spec", "cidrs"]);
-        let declared = object.spec.and_then(|spec| spec.cidrs).unwrap_or_default();
-        let cidrs = declared.iter().enumerate().map(|(at, text)| addresses(&path.index(at), text));
-        Ok(Some(Self { name: object_name(&object.metadata)?, cidrs: cidrs.collect::<Result<_, _>>()? }))
     }
 }
 

@@ -7,8 +7,8 @@ use landbridge_kvstore_schema::{PolicyPort, Protocol};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::objects::kubernetes::end_port as end_port_of;
-use crate::objects::policy_part::{RulePort, parse};
+use crate::objects::fields::end_port as end_port_of;
+use crate::objects::policy::part::{RulePort, parse};
 use crate::objects::{FieldError, FieldPath};
 
 #[derive(Deserialize)]

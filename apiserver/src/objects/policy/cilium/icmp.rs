@@ -5,7 +5,7 @@ use landbridge_kvstore_schema::IcmpType;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::objects::policy_part::{RulePort, parse};
+use crate::objects::policy::part::{RulePort, parse};
 use crate::objects::{FieldError, FieldPath};
 
 #[derive(Deserialize)]

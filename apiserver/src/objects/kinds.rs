@@ -1,0 +1,331 @@
+//! The table of the Kubernetes kinds that Landbridge reads.
+//!
+//! To add a kind, give it a folder beside `node/`, and a row in the table. The row adds a map to [`Objects`], a watch, and the
+//! kind in manifests. A test names the line that the chart's `ClusterRole` lacks.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use kube::Resource;
+use kube::core::{ApiResource, GroupVersionKind};
+use landbridge_kvstore_schema::{NamespacedName, ObjectName};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use self::Found::{Always, InManifests, InNewerApi, WithCrd};
+use self::Scope::{Cluster, Namespaced};
+use super::{
+    EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId, ObjectMap, Pod, PolicyName,
+    Service, ServiceCidr, ServicePolicy, Warnings,
+};
+
+/// Generates [`Kind`], [`Object`] and [`Objects`] from the table.
+macro_rules! kinds {
+    ($($map:ident: $key:ty => $variant:ident($value:ty) {
+        $($kind:ident: $api_version:literal, $name:literal, $plural:literal, $scope:ident, $found:ident, $how:ident $read:expr;)+
+    })+) => {
+        /// A kind of Kubernetes objects.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Kind {
+            $($($kind,)+)+
+        }
+
+        impl Kind {
+            pub const ALL: &[Self] = &[$($(Self::$kind,)+)+];
+
+            const fn row(self) -> Row {
+                match self {
+                    $($(Self::$kind => Row {
+                        api_version: $api_version, name: $name, plural: $plural, scope: $scope, found: $found,
+                    },)+)+
+                }
+            }
+
+            /// Gives `reader` the function that validates objects of this kind.
+            pub(crate) fn read_with<R: Reader>(self, reader: R) -> R::Output {
+                match self {
+                    $($(Self::$kind => reader.$how($read, Object::$variant),)+)+
+                }
+            }
+        }
+
+        /// A valid object of any kind.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub enum Object {
+            $($variant(Arc<$value>),)+
+        }
+
+        impl Object {
+            /// Returns the unique ID of the object.
+            pub fn id(&self) -> ObjectId {
+                match self {
+                    $(Self::$variant(object) => object.name.id([$(Kind::$kind),+][0]),)+
+                }
+            }
+        }
+
+        /// All objects of a cluster.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct Objects {
+            /// Whether all objects are known.
+            ///
+            /// `false` while a part of the source is unreadable and its earlier content is unknown. Then a missing
+            /// object may still exist, and its records must not be deleted.
+            pub is_complete: bool,
+            /// Whether a Kubernetes control plane has assigned cluster IPs, node ports, pod CIDRs and endpoint
+            /// slices. Otherwise, [`control_plane`](super::control_plane) does.
+            pub has_control_plane: bool,
+            /// Policies whose manifest is invalid, with no earlier valid version. A published record of them stays. If
+            /// there is none, all pods that the policy may select are isolated.
+            pub unreadable_policies: std::collections::BTreeSet<PolicyName>,
+            $(pub $map: ObjectMap<$key, $value>,)+
+        }
+
+        impl Default for Objects {
+            fn default() -> Self {
+                Self {
+                    is_complete: true,
+                    has_control_plane: false,
+                    unreadable_policies: [].into(),
+                    $($map: ObjectMap::new(),)+
+                }
+            }
+        }
+
+        impl Objects {
+            /// Adds an object, or replaces the one with the same ID.
+            pub fn insert(&mut self, mut object: Object) {
+                self.share_memory(&mut object);
+                match object {
+                    $(Object::$variant(object) => drop(self.$map.insert(object.name.clone(), object)),)+
+                }
+            }
+
+            /// Removes an object, if it is there.
+            pub fn remove(&mut self, id: &ObjectId) {
+                match Kind::named(id.kind()) {
+                    $(Some($(Kind::$kind)|+) => drop(<$key>::of(id).and_then(|key| self.$map.remove(&key))),)+
+                    None => {}
+                }
+            }
+
+            /// Returns the IDs of all objects of a kind.
+            pub fn ids(&self, kind: Kind) -> Vec<ObjectId> {
+                let is_of_kind = |id: &ObjectId| id.kind() == kind.name();
+                match kind {
+                    $($(Kind::$kind)|+ => self.$map.keys().map(|key| key.id(kind)).filter(is_of_kind).collect(),)+
+                }
+            }
+
+            /// Whether no object changed since `other` was cloned from the same objects. Cheap.
+            pub fn is_same(&self, other: &Self) -> bool {
+                $(self.$map.ptr_eq(&other.$map))&&+
+                    && self.unreadable_policies == other.unreadable_policies
+                    && (self.is_complete, self.has_control_plane) == (other.is_complete, other.has_control_plane)
+            }
+
+            /// For each map: its first kind, the number of its objects, and how many of them `next` lacks.
+            pub(crate) fn missing_in(&self, next: &Self) -> Vec<(Kind, usize, usize)> {
+                vec![$((
+                    [$(Kind::$kind),+][0],
+                    self.$map.len(),
+                    self.$map.keys().filter(|key| !next.$map.contains_key(*key)).count(),
+                ),)+]
+            }
+
+            /// Adds the objects of `other` whose IDs are not here.
+            pub(crate) fn add_missing(&mut self, other: Self) {
+                $(self.$map = std::mem::take(&mut self.$map).union(other.$map);)+
+            }
+        }
+    };
+}
+
+kinds! {
+    namespaces: ObjectName => Namespace(Namespace) {
+        Namespace: "v1", "Namespace", "namespaces", Cluster, Always, typed Namespace::from_kubernetes;
+    }
+    nodes: ObjectName => Node(Node) {
+        Node: "v1", "Node", "nodes", Cluster, Always, typed Node::from_kubernetes;
+    }
+    pods: NamespacedName => Pod(Pod) {
+        Pod: "v1", "Pod", "pods", Namespaced, Always, typed Pod::from_kubernetes;
+    }
+    services: NamespacedName => Service(Service) {
+        Service: "v1", "Service", "services", Namespaced, Always, typed Service::from_kubernetes;
+    }
+    endpoint_slices: NamespacedName => EndpointSlice(EndpointSlice) {
+        EndpointSlice: "discovery.k8s.io/v1", "EndpointSlice", "endpointslices", Namespaced, Always,
+            typed EndpointSlice::from_kubernetes;
+    }
+    endpoints: NamespacedName => Endpoints(Endpoints) {
+        Endpoints: "v1", "Endpoints", "endpoints", Namespaced, InManifests, typed Endpoints::from_kubernetes;
+    }
+    service_cidrs: ObjectName => ServiceCidr(ServiceCidr) {
+        ServiceCidr: "networking.k8s.io/v1", "ServiceCIDR", "servicecidrs", Cluster, InNewerApi,
+            typed ServiceCidr::from_kubernetes;
+    }
+    policies: PolicyName => Policy(NamedPolicy) {
+        NetworkPolicy: "networking.k8s.io/v1", "NetworkPolicy", "networkpolicies", Namespaced, Always,
+            untyped NamedPolicy::from_network_policy;
+        CiliumNetworkPolicy: "cilium.io/v2", "CiliumNetworkPolicy", "ciliumnetworkpolicies", Namespaced, WithCrd,
+            untyped |policy, warnings| NamedPolicy::from_cilium(policy, false, warnings);
+        CiliumClusterwideNetworkPolicy: "cilium.io/v2", "CiliumClusterwideNetworkPolicy",
+            "ciliumclusterwidenetworkpolicies", Cluster, WithCrd,
+            untyped |policy, warnings| NamedPolicy::from_cilium(policy, true, warnings);
+    }
+    service_policies: NamespacedName => ServicePolicy(ServicePolicy) {
+        GlobalServicePolicy: "landbridge.io/v1alpha1", "GlobalServicePolicy", "globalservicepolicies", Namespaced, WithCrd,
+            untyped ServicePolicy::from_kubernetes;
+    }
+}
+
+struct Row {
+    api_version: &'static str,
+    name: &'static str,
+    plural: &'static str,
+    scope: Scope,
+    found: Found,
+}
+
+enum Scope {
+    Cluster,
+    Namespaced,
+}
+
+/// Where objects of a kind are read.
+enum Found {
+    /// In manifests, and in every Kubernetes API.
+    Always,
+    /// In manifests, and in a Kubernetes API that has the CRD.
+    WithCrd,
+    /// Only in manifests.
+    InManifests,
+    /// Only in the API of newer versions of Kubernetes.
+    InNewerApi,
+}
+
+impl Kind {
+    /// Returns the kind whose objects have this `kind` field.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.name() == name)
+    }
+
+    /// Returns the kinds that are read from the Kubernetes API.
+    pub fn watched() -> impl Iterator<Item = Self> {
+        Self::ALL.iter().copied().filter(|kind| !matches!(kind.row().found, InManifests))
+    }
+
+    /// Returns the `kind` field of its objects.
+    pub const fn name(self) -> &'static str {
+        self.row().name
+    }
+
+    /// Returns the `apiVersion` field of its objects.
+    pub const fn api_version(self) -> &'static str {
+        self.row().api_version
+    }
+
+    pub fn resource(self) -> ApiResource {
+        let Row { api_version, name, plural, .. } = self.row();
+        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+        ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, name), plural)
+    }
+
+    pub const fn is_namespaced(self) -> bool {
+        matches!(self.row().scope, Namespaced)
+    }
+
+    /// Whether a Kubernetes API may lack this kind.
+    pub const fn is_optional(self) -> bool {
+        matches!(self.row().found, WithCrd | InNewerApi)
+    }
+
+    pub const fn is_in_manifests(self) -> bool {
+        !matches!(self.row().found, InNewerApi)
+    }
+}
+
+/// A source of objects, which parses them into the type that the validation of their kind takes.
+pub(crate) trait Reader {
+    type Output;
+
+    /// For a kind with a type that has only the needed fields. `validate` returns `None` if the object is not needed.
+    fn typed<K, T: 'static>(
+        self,
+        validate: fn(K, &mut Warnings) -> Result<Option<T>, FieldError>,
+        wrap: fn(Arc<T>) -> Object,
+    ) -> Self::Output
+    where
+        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static;
+
+    /// For a kind whose objects may have any content. `validate` parses each one, so that it affects no other.
+    fn untyped<T: 'static>(
+        self,
+        validate: fn(&Value, &mut Warnings) -> Result<T, FieldError>,
+        wrap: fn(Arc<T>) -> Object,
+    ) -> Self::Output;
+}
+
+/// The name of an object in its map.
+trait Key: Sized {
+    /// Returns `None` if the name is invalid.
+    fn of(id: &ObjectId) -> Option<Self>;
+    /// `kind` is used if the name does not have one.
+    fn id(&self, kind: Kind) -> ObjectId;
+}
+
+impl Key for ObjectName {
+    fn of(id: &ObjectId) -> Option<Self> {
+        Self::new(&id.name).ok()
+    }
+
+    fn id(&self, kind: Kind) -> ObjectId {
+        ObjectId::new(kind.name(), None, self.as_str())
+    }
+}
+
+impl Key for NamespacedName {
+    fn of(id: &ObjectId) -> Option<Self> {
+        id.namespaced_name()
+    }
+
+    fn id(&self, kind: Kind) -> ObjectId {
+        ObjectId::new(kind.name(), Some(self.namespace.as_str()), self.name.as_str())
+    }
+}
+
+impl Key for PolicyName {
+    fn of(id: &ObjectId) -> Option<Self> {
+        id.policy_name()
+    }
+
+    fn id(&self, _: Kind) -> ObjectId {
+        ObjectId::new(self.kind.as_str(), self.namespace.as_ref().map(ObjectName::as_str), self.name.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_chart_allows_to_watch_each_kind() {
+        let chart = include_str!("../../../deploy/chart/templates/apiserver.yaml");
+        let rules = chart.lines().filter_map(|line| line.trim().strip_prefix("- {apiGroups:"));
+        let rules: Vec<Value> =
+            rules.map(|rule| serde_saphyr::from_str(&format!("{{apiGroups:{rule}")).unwrap()).collect();
+        let has = |list: &Value, word: &str| list.as_array().unwrap().contains(&word.into());
+        for ApiResource { group, plural, .. } in Kind::watched().map(Kind::resource) {
+            let allows = |rule: &Value| {
+                has(&rule["apiGroups"], &group)
+                    && has(&rule["resources"], &plural)
+                    && has(&rule["verbs"], "watch")
+            };
+            assert!(
+                rules.iter().any(allows),
+                "add to deploy/chart/templates/apiserver.yaml: - {{apiGroups: [{group:?}], resources: [{plural}], verbs: [list, watch]}}"
+            );
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Validates nodes.
+
+use landbridge_kvstore_schema::{AddressType, Family, NodeAddress, Prefix};
+
+use super::{Node, POD_CIDRS_ANNOTATION, types};
+use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, labels, object_name};
+
+impl Node {
+    /// # Errors
+    /// [`FieldError`] with the first invalid field.
+    pub fn from_kubernetes(object: types::Node, warnings: &mut Warnings) -> Result<Option<Self>, FieldError> {
+        let mut spec = object.spec.unwrap_or_default();
+        if spec.pod_cidr.is_none() && spec.pod_cidrs.iter().flatten().next().is_none() {
+            let assigned = object.metadata.annotations.as_ref().and_then(|all| all.get(POD_CIDRS_ANNOTATION));
+            spec.pod_cidrs = assigned.map(|cidrs| cidrs.split(',').map(str::to_owned).collect());
+        }
+        let status = object.status.unwrap_or_default();
+        let path = FieldPath::of(&["status", "addresses"]);
+        let mut addresses = Vec::new();
+        for (at, address) in status.addresses.iter().flatten().enumerate() {
+            let address_type = match address.address_type.as_deref() {
+                Some("InternalIP") => AddressType::InternalIp,
+                Some("ExternalIP") => AddressType::ExternalIp,
+                _ => continue, // a host name or DNS name
+            };
+            // Kubernetes does not validate them.
+            match ip(&path.index(at).field("address"), address.address.as_deref().unwrap_or_default()) {
+                Ok(ip) => addresses.push(NodeAddress { address_type, ip }),
+                Err(error) => warnings.push(error),
+            }
+        }
+        Ok(Some(Self {
+            name: object_name(&object.metadata)?,
+            labels: labels(object.metadata.labels.clone())?,
+            addresses,
+            pod_cidr: pod_cidr(&spec, |text| !text.contains(':'), Self::MAX_POD_CIDR_LEN)?,
+            pod_cidr6: pod_cidr(&spec, |text| text.contains(':'), Self::MAX_POD_CIDR6_LEN)?,
+            boot_id: status.node_info.and_then(|info| info.boot_id).unwrap_or_default(),
+        }))
+    }
+}
+
+/// Returns the pod CIDR of one family, from `spec.podCIDRs` or `spec.podCIDR`.
+fn pod_cidr<A: Family>(
+    spec: &types::NodeSpec,
+    is_of_family: impl Fn(&str) -> bool,
+    max_len: u8,
+) -> Result<Option<Prefix<A>>, FieldError> {
+    let path = FieldPath::of(&["spec"]);
+    let list = path.field("podCIDRs");
+    let from_list = spec.pod_cidrs.iter().flatten().enumerate().map(|(at, text)| (list.index(at), text));
+    let single = spec.pod_cidr.iter().map(|text| (path.field("podCIDR"), text));
+    let declared = from_list.chain(single).find(|(_, text)| !text.is_empty() && is_of_family(text));
+    let Some((path, text)) = declared else { return Ok(None) };
+    let cidr: Prefix<A> = text.parse().map_err(|error| path.error(format!("{error}")))?;
+    if cidr.len() > max_len {
+        return Err(path.error(format!("{cidr} is too small, use /{max_len} or larger")));
+    }
+    Ok(Some(cidr))
+}

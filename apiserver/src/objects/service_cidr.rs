@@ -1,0 +1,26 @@
+//! Address ranges for cluster IPs.
+
+pub mod types;
+
+use landbridge_kvstore_schema::{IpPrefix, ObjectName};
+
+use super::fields::{FieldError, FieldPath, Warnings, addresses, object_name};
+
+/// Address ranges for cluster IPs (KEP-1880).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceCidr {
+    pub name: ObjectName,
+    /// One or two, of different families.
+    pub cidrs: Vec<IpPrefix>,
+}
+
+impl ServiceCidr {
+    /// # Errors
+    /// [`FieldError`] with the first invalid field.
+    pub fn from_kubernetes(object: types::ServiceCidr, _: &mut Warnings) -> Result<Option<Self>, FieldError> {
+        let path = FieldPath::of(&["spec", "cidrs"]);
+        let declared = object.spec.and_then(|spec| spec.cidrs).unwrap_or_default();
+        let cidrs = declared.iter().enumerate().map(|(at, text)| addresses(&path.index(at), text));
+        Ok(Some(Self { name: object_name(&object.metadata)?, cidrs: cidrs.collect::<Result<_, _>>()? }))
+    }
+}
