@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use landbridge_apiserver_api::certificates::hubble_names;
+use landbridge_api::certificates::hubble_names;
 use landbridge_kvstore_schema::{AddressType, ClusterName, Node, NodeAddress, ObjectName};
 use tonic::transport::Channel;
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use landbridge_agent_api::load::RunRequest;
-use landbridge_agent_api::load::load_client::LoadClient;
+use landbridge_api::load::RunRequest;
+use landbridge_api::load::load_client::LoadClient;
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, hubble, met};
 use landbridge_lab::{Host, LabName, Process, Programs, wait_until};

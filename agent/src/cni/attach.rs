@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use landbridge_agent_api::v1;
-use landbridge_agent_api::v1::node_client::NodeClient;
+use landbridge_api::node;
+use landbridge_api::node::node_client::NodeClient;
 use landbridge_kvstore_schema::{NamespacedName, RateLimits};
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteHeader, RouteMessage, RouteType};
@@ -69,7 +69,7 @@ async fn attach(
     let attachment = &target.attachment;
     let allocation = allocate(agent, target, pod).await?;
     let (host_mac, pod_mac) = create_interface(namespace, &attachment.interface, &allocation).await?;
-    let activation = v1::ActivateEndpointRequest {
+    let activation = node::ActivateEndpointRequest {
         attachment: Some(message(attachment)),
         pod_mac: pod_mac.to_vec(),
         host_mac: host_mac.to_vec(),
@@ -94,7 +94,7 @@ async fn allocate(
     target: &Target,
     pod: &NamespacedName,
 ) -> Result<Allocation, CniError> {
-    let allocation = v1::AllocateEndpointRequest {
+    let allocation = node::AllocateEndpointRequest {
         attachment: Some(message(&target.attachment)),
         namespace: pod.namespace.to_string(),
         pod: pod.name.to_string(),
@@ -257,7 +257,7 @@ pub(super) async fn check(config: &NetworkConfig, target: &Target) -> Result<Ans
     }
     let mut agent = connect(config).await?;
     let checked = agent.check_endpoint(request(
-        v1::CheckEndpointRequest { attachment: Some(message(&target.attachment)) },
+        node::CheckEndpointRequest { attachment: Some(message(&target.attachment)) },
         TIMEOUT,
     ));
     checked.await.map_err(|status| broken(status.message().to_owned()))?;

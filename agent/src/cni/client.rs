@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use landbridge_agent_api::v1;
-use landbridge_agent_api::v1::node_client::NodeClient;
+use landbridge_api::node;
+use landbridge_api::node::node_client::NodeClient;
 use tokio::time::sleep;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code as GrpcCode, Request, Status};
@@ -63,7 +63,7 @@ async fn current_status(config: &NetworkConfig) -> Result<Answer, CniError> {
     let unavailable =
         |details: String| CniError::new(Code::NotAvailable, "the agent is not ready").with_details(details);
     let mut agent = connect(config).await.map_err(|error| unavailable(error.to_string()))?;
-    let status = agent.get_status(request(v1::GetStatusRequest {}, TIMEOUT)).await;
+    let status = agent.get_status(request(node::GetStatusRequest {}, TIMEOUT)).await;
     status.map_err(|status| unavailable(status.message().to_owned()))?;
     Ok(Answer::Done)
 }
@@ -89,6 +89,9 @@ pub(super) fn refused(action: &str, status: &Status) -> CniError {
 }
 
 /// Converts an attachment to its message.
-pub(super) fn message(attachment: &Attachment) -> v1::Attachment {
-    v1::Attachment { container_id: attachment.container_id.clone(), interface: attachment.interface.clone() }
+pub(super) fn message(attachment: &Attachment) -> node::Attachment {
+    node::Attachment {
+        container_id: attachment.container_id.clone(),
+        interface: attachment.interface.clone(),
+    }
 }

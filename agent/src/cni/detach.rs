@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use landbridge_agent_api::v1;
-use landbridge_agent_api::v1::node_client::NodeClient;
+use landbridge_api::node;
+use landbridge_api::node::node_client::NodeClient;
 use tonic::transport::Channel;
 
 use super::answer::{Answer, CniError, Code};
@@ -40,7 +40,7 @@ pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
     };
     let valid: BTreeSet<Attachment> = valid.iter().cloned().map(Attachment::from).collect();
     let mut agent = connect(config).await?;
-    let status = agent.get_status(request(v1::GetStatusRequest {}, TIMEOUT)).await;
+    let status = agent.get_status(request(node::GetStatusRequest {}, TIMEOUT)).await;
     let endpoints = status.map_err(|status| refused("list endpoints", &status))?.into_inner().endpoints;
     let mut outcome = Ok(Answer::Done);
     // The runtime lists the attachments to this network only, and a node may have several.
@@ -62,7 +62,7 @@ pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
 /// may belong to another pod immediately.
 pub(super) async fn undo(agent: &mut NodeClient<Channel>, attachment: &Attachment) -> Result<(), CniError> {
     remove_interface(attachment).await?;
-    let deletion = v1::DeleteEndpointRequest { attachment: Some(message(attachment)) };
+    let deletion = node::DeleteEndpointRequest { attachment: Some(message(attachment)) };
     let deleted = agent.delete_endpoint(request(deletion, TIMEOUT)).await;
     deleted.map(drop).map_err(|status| refused("delete the endpoint", &status))
 }

@@ -15,7 +15,7 @@ use std::io;
 use std::time::Duration;
 
 use landbridge_agent_mesh::{ClusterPart, Mesh, UnknownPart};
-use landbridge_apiserver_api::faults;
+use landbridge_api::faults;
 use landbridge_bpf_loader::DatapathError;
 use landbridge_bpf_maps::{FAULTS_LEN, Fault, FaultTarget};
 use rustix::time::{ClockId, clock_gettime};

@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use landbridge_agent_api::maps::ListResponse;
 use landbridge_agent_mesh::{
     AddressName, Arrival, Departure, FirstPacket, Mesh, MeshNode, PolicyExplanation, PolicyLookup, Question,
     ServiceAddressError,
 };
+use landbridge_api::maps::ListResponse;
 use landbridge_bpf_loader::DatapathError;
 use landbridge_bpf_maps::{Address, ServiceKey, SocketTranslation};
 use landbridge_kvstore_schema::{ClusterName, FailoverReport, Labels, NamespacedName};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use landbridge_agent_api::trace::RecentDrops;
 use landbridge_agent_mesh::FirstPacket;
+use landbridge_api::trace::RecentDrops;
 use landbridge_bpf_maps::Address;
 use tokio::sync::watch;
 use tokio::task::yield_now;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use landbridge_agent_api::hubble::flow::{DropReason, Verdict};
+use landbridge_api::hubble::flow::{DropReason, Verdict};
 use landbridge_bpf_maps::EventKind;
 use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::metrics::metrics::counter::Counter;

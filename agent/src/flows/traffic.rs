@@ -16,9 +16,9 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::ready;
 use futures_util::stream::{self, Stream, StreamExt};
-use landbridge_agent_api::TrafficTotals;
-use landbridge_agent_api::traffic::traffic_server::Traffic;
-use landbridge_agent_api::traffic::{WatchRequest, WatchResponse};
+use landbridge_api::traffic::traffic_server::Traffic;
+use landbridge_api::traffic::{WatchRequest, WatchResponse};
+use landbridge_flows::TrafficTotals;
 use landbridge_kvstore_schema::{ClusterName, IpPrefix, NamespacedName};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::task::yield_now;

@@ -1,7 +1,7 @@
 //! Names the workload of an address. Pure.
 
-use landbridge_agent_api::traffic::{Kind, Workload};
 use landbridge_agent_mesh::AddressName;
+use landbridge_api::traffic::{Kind, Workload};
 use landbridge_bpf_maps::identity;
 use landbridge_kvstore_schema::{ClusterName, NamespacedName};
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use landbridge_agent_mesh::{ClusterPart, Part};
-use landbridge_apiserver_api::faults::fault::Target;
-use landbridge_apiserver_api::faults::faults_server::Faults;
-use landbridge_apiserver_api::faults::{
+use landbridge_api::faults::fault::Target;
+use landbridge_api::faults::faults_server::Faults;
+use landbridge_api::faults::{
     Direction, Fault, InjectRequest, InjectResponse, ListRequest, ListResponse, Remote, RemoveRequest,
     RemoveResponse,
 };

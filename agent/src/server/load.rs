@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt};
 use hyper::http::uri::PathAndQuery;
-use landbridge_agent_api::load::load_server::Load;
-use landbridge_agent_api::load::{self, RunRequest, RunResponse};
 use landbridge_agent_mesh::{AddressName, NodeRef};
+use landbridge_api::load::load_server::Load;
+use landbridge_api::load::{self, RunRequest, RunResponse};
 use landbridge_bpf_loader::ConnectedSockets;
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::NamespacedName;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use landbridge_agent_api::maps::maps_server::Maps;
-use landbridge_agent_api::maps::{ListRequest, ListResponse, Map};
 use landbridge_agent_mesh::NodeRef;
+use landbridge_api::maps::maps_server::Maps;
+use landbridge_api::maps::{ListRequest, ListResponse, Map};
 use landbridge_kvstore_schema::{IpPrefix, NamespacedName};
 use tonic::{Request, Response, Status};
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::Map;
-use landbridge_agent_api::v1;
-use landbridge_agent_api::v1::node_server::{Node, NodeServer};
+use landbridge_api::node;
+use landbridge_api::node::node_server::{Node, NodeServer};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{ClusterName, NamespacedName, ObjectName};
 use tokio::time::timeout;
@@ -69,7 +69,7 @@ impl NodeService {
 }
 
 /// Flow events, converted to responses.
-type MonitorStream = Map<ReceiverStream<FlowEvent>, fn(FlowEvent) -> Result<v1::MonitorResponse, Status>>;
+type MonitorStream = Map<ReceiverStream<FlowEvent>, fn(FlowEvent) -> Result<node::MonitorResponse, Status>>;
 
 #[tonic::async_trait]
 impl Node for NodeService {
@@ -77,7 +77,7 @@ impl Node for NodeService {
 
     async fn monitor(
         &self,
-        request: Request<v1::MonitorRequest>,
+        request: Request<node::MonitorRequest>,
     ) -> Result<Response<Self::MonitorStream>, Status> {
         let filter = FlowFilter::parse(request.get_ref()).map_err(Status::invalid_argument)?;
         let events = self.monitor.subscribe(filter).await;
@@ -89,8 +89,8 @@ impl Node for NodeService {
 
     async fn allocate_endpoint(
         &self,
-        request: Request<v1::AllocateEndpointRequest>,
-    ) -> Result<Response<v1::AllocateEndpointResponse>, Status> {
+        request: Request<node::AllocateEndpointRequest>,
+    ) -> Result<Response<node::AllocateEndpointResponse>, Status> {
         let wait = wait(&request);
         let request = request.into_inner();
         let attachment = attachment(request.attachment)?;
@@ -103,7 +103,7 @@ impl Node for NodeService {
             self.timed_out(&format!("pod {pod}{with_uid} has no identity"), wait, IDENTITY_ADVICE)
         })?;
         let allocation = allocation.map_err(|error| status(&error))?;
-        Ok(Response::new(v1::AllocateEndpointResponse {
+        Ok(Response::new(node::AllocateEndpointResponse {
             addresses: allocation.addresses.iter().map(ToString::to_string).collect(),
             gateways: allocation.gateways.iter().map(ToString::to_string).collect(),
             host_interface: allocation.host_interface,
@@ -116,8 +116,8 @@ impl Node for NodeService {
 
     async fn activate_endpoint(
         &self,
-        request: Request<v1::ActivateEndpointRequest>,
-    ) -> Result<Response<v1::ActivateEndpointResponse>, Status> {
+        request: Request<node::ActivateEndpointRequest>,
+    ) -> Result<Response<node::ActivateEndpointResponse>, Status> {
         let wait = wait(&request);
         let request = request.into_inner();
         let attachment = attachment(request.attachment)?;
@@ -132,45 +132,45 @@ impl Node for NodeService {
         let activated = activated
             .map_err(|_| self.timed_out("the endpoint is not in the BPF maps", wait, MAPS_ADVICE))?;
         activated.map_err(|error| status(&error))?;
-        Ok(Response::new(v1::ActivateEndpointResponse {}))
+        Ok(Response::new(node::ActivateEndpointResponse {}))
     }
 
     async fn delete_endpoint(
         &self,
-        request: Request<v1::DeleteEndpointRequest>,
-    ) -> Result<Response<v1::DeleteEndpointResponse>, Status> {
+        request: Request<node::DeleteEndpointRequest>,
+    ) -> Result<Response<node::DeleteEndpointResponse>, Status> {
         let attachment = attachment(request.into_inner().attachment)?;
         self.endpoints.delete(attachment).await.map_err(|error| status(&error))?;
-        Ok(Response::new(v1::DeleteEndpointResponse {}))
+        Ok(Response::new(node::DeleteEndpointResponse {}))
     }
 
     async fn check_endpoint(
         &self,
-        request: Request<v1::CheckEndpointRequest>,
-    ) -> Result<Response<v1::CheckEndpointResponse>, Status> {
+        request: Request<node::CheckEndpointRequest>,
+    ) -> Result<Response<node::CheckEndpointResponse>, Status> {
         let attachment = attachment(request.into_inner().attachment)?;
         self.endpoints.check(attachment).await.map_err(|error| status(&error))?;
-        Ok(Response::new(v1::CheckEndpointResponse {}))
+        Ok(Response::new(node::CheckEndpointResponse {}))
     }
 
     async fn get_status(
         &self,
-        _: Request<v1::GetStatusRequest>,
-    ) -> Result<Response<v1::GetStatusResponse>, Status> {
+        _: Request<node::GetStatusRequest>,
+    ) -> Result<Response<node::GetStatusResponse>, Status> {
         let endpoints = self.view.endpoints().await;
         let endpoints = endpoints.map_err(|error| Status::unavailable(chain(&error)))?;
-        let endpoints = endpoints.into_iter().map(|EndpointStatus { record, identity }| v1::Endpoint {
+        let endpoints = endpoints.into_iter().map(|EndpointStatus { record, identity }| node::Endpoint {
             namespace: record.namespace.to_string(),
             pod: record.pod.to_string(),
             addresses: vec![record.address.to_string()],
             identity: identity.unwrap_or_default(),
             network: record.activation.map(|activation| activation.network).unwrap_or_default(),
-            attachment: Some(v1::Attachment {
+            attachment: Some(node::Attachment {
                 container_id: record.attachment.container_id,
                 interface: record.attachment.interface,
             }),
         });
-        Ok(Response::new(v1::GetStatusResponse {
+        Ok(Response::new(node::GetStatusResponse {
             cluster: self.cluster.to_string(),
             node: self.node.to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -179,7 +179,7 @@ impl Node for NodeService {
     }
 }
 
-fn attachment(attachment: Option<v1::Attachment>) -> Result<Attachment, Status> {
+fn attachment(attachment: Option<node::Attachment>) -> Result<Attachment, Status> {
     let attachment = attachment.filter(|attachment| !attachment.container_id.is_empty());
     let attachment = attachment.filter(|attachment| !attachment.interface.is_empty());
     let attachment = attachment.ok_or_else(|| Status::invalid_argument("the attachment is incomplete"))?;

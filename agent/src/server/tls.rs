@@ -1,7 +1,7 @@
 //! Checks the certificate of Hubble's port.
 
 use landbridge_agent_mesh::NodeRef;
-use landbridge_apiserver_api::certificates::hubble_names;
+use landbridge_api::certificates::hubble_names;
 use landbridge_kvstore_client::TlsFiles;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;

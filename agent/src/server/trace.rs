@@ -12,11 +12,11 @@ mod wire;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use landbridge_agent_api::trace::trace_server::Trace;
-use landbridge_agent_api::trace::{
+use landbridge_agent_mesh::{FirstPacket, NodeRef};
+use landbridge_api::trace::trace_server::Trace;
+use landbridge_api::trace::{
     ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, FindRequest, FindResponse, Obstacle, Step,
 };
-use landbridge_agent_mesh::{FirstPacket, NodeRef};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::NamespacedName;
 use tokio::sync::watch;

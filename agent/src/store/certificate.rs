@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, anyhow, bail};
-use landbridge_apiserver_api::certificates::v1::SignAgentCertificateRequest;
-use landbridge_apiserver_api::certificates::v1::certificates_client::CertificatesClient;
+use landbridge_api::certificates::v1::SignAgentCertificateRequest;
+use landbridge_api::certificates::v1::certificates_client::CertificatesClient;
 use landbridge_kvstore_client::TlsFiles;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::time::sleep;

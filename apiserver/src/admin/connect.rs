@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use landbridge_apiserver_api::v1::{AddPeerRequest, DescribeClusterResponse};
+use landbridge_api::admin::{AddPeerRequest, DescribeClusterResponse};
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node, ObjectName, Peer,

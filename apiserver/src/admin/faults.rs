@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use futures_util::future::{BoxFuture, join_all};
-use landbridge_apiserver_api::faults::fault::Target;
-use landbridge_apiserver_api::faults::faults_client::FaultsClient;
-use landbridge_apiserver_api::faults::faults_server::Faults;
-use landbridge_apiserver_api::faults::{
+use landbridge_api::faults::fault::Target;
+use landbridge_api::faults::faults_client::FaultsClient;
+use landbridge_api::faults::faults_server::Faults;
+use landbridge_api::faults::{
     ActiveFault, InjectRequest, InjectResponse, ListRequest, ListResponse, MissingNode, Remote,
     RemoveRequest, RemoveResponse,
 };

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use landbridge_apiserver_api::invites::{
+use landbridge_api::invites::{
     CreateRequest, CreateResponse, Invite as InviteStatus, ListRequest, ListResponse, RevokeRequest,
     RevokeResponse, invites_server::Invites,
 };

@@ -15,13 +15,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use landbridge_apiserver_api::invites::join_server::Join;
-use landbridge_apiserver_api::v1::{
+use landbridge_api::admin::{
     AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest,
     DescribeClusterResponse, GetStatusRequest, GetStatusResponse, NodeStatus, RemovePeerRequest,
     RemovePeerResponse, RequestCertificateRequest, RequestCertificateResponse, SignCertificateRequest,
     SignCertificateResponse,
 };
+use landbridge_api::invites::join_server::Join;
 use landbridge_kvstore_schema::{ClusterName, Grantee, Invite, IpPrefix, LandbridgeRecord, ObjectName, Peer};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
@@ -268,7 +268,7 @@ fn visible_to(guest: &ClusterName, status: GetStatusResponse) -> GetStatusRespon
 
 #[cfg(test)]
 mod tests {
-    use landbridge_apiserver_api::v1::{Path, PeerStatus, ServiceStatus};
+    use landbridge_api::admin::{Path, PeerStatus, ServiceStatus};
 
     use super::*;
 

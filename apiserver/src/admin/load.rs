@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use landbridge_agent_api::load::load_client::LoadClient;
-use landbridge_agent_api::load::load_server::Load;
-use landbridge_agent_api::load::{RunRequest, RunResponse};
+use landbridge_api::load::load_client::LoadClient;
+use landbridge_api::load::load_server::Load;
+use landbridge_api::load::{RunRequest, RunResponse};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::AdminContext;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use landbridge_apiserver_api::manifests::manifests_server::Manifests;
-use landbridge_apiserver_api::manifests::{AnnotateRequest, AnnotateResponse};
+use landbridge_api::manifests::manifests_server::Manifests;
+use landbridge_api::manifests::{AnnotateRequest, AnnotateResponse};
 use landbridge_daemon::chain;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use landbridge_agent_api::maps::maps_client::MapsClient;
-use landbridge_agent_api::maps::maps_server::Maps;
-use landbridge_agent_api::maps::{ListRequest, ListResponse};
+use landbridge_api::maps::maps_client::MapsClient;
+use landbridge_api::maps::maps_server::Maps;
+use landbridge_api::maps::{ListRequest, ListResponse};
 use tonic::{Request, Response, Status};
 
 use super::AdminContext;

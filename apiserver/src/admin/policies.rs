@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use landbridge_apiserver_api::checks;
-use landbridge_apiserver_api::policies::policies_server::Policies;
-use landbridge_apiserver_api::policies::{File, Finding, LintRequest, LintResponse};
+use landbridge_api::checks;
+use landbridge_api::policies::policies_server::Policies;
+use landbridge_api::policies::{File, Finding, LintRequest, LintResponse};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, Identity, IpPrefix, Keyspace, Kind, Origin, Peer, RecordName,

@@ -11,7 +11,7 @@ mod written_rules;
 
 use std::collections::BTreeSet;
 
-use landbridge_apiserver_api::checks::{self, Check};
+use landbridge_api::checks::{self, Check};
 use landbridge_kvstore_schema::{CLUSTER_LABEL, ClusterName, IpPrefix, PolicyPeer, Selector};
 
 pub use workloads::{Workload, Workloads};

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use k8s_openapi::api::authentication::v1::TokenReviewStatus;
-use landbridge_apiserver_api::login;
+use landbridge_api::login;
 use landbridge_daemon::mutual_tls::{ServerFiles, accept};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
@@ -120,7 +120,7 @@ impl Login {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::authentication::v1::UserInfo;
-    use landbridge_apiserver_api::certificates::AUDIENCE;
+    use landbridge_api::certificates::AUDIENCE;
     use tokio::net::UnixListener;
 
     use super::*;

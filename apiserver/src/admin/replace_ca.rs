@@ -8,7 +8,7 @@
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use landbridge_apiserver_api::v1::FinishCaReplacementRequest;
+use landbridge_api::admin::FinishCaReplacementRequest;
 use landbridge_kvstore_client::{ClientOptions, KvClient};
 use landbridge_kvstore_schema::{ClusterName, Peer, used_ca_key};
 use tracing::info;

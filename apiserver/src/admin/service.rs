@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use landbridge_apiserver_api::v1::admin_server::Admin;
-use landbridge_apiserver_api::v1::{
+use landbridge_api::admin::admin_server::Admin;
+use landbridge_api::admin::{
     AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest,
     DescribeClusterResponse, DrainRequest, DrainResponse, FinishCaReplacementRequest,
     FinishCaReplacementResponse, GetMapPageRequest, GetMapPageResponse, GetStatusRequest, GetStatusResponse,

@@ -16,11 +16,11 @@ pub(super) mod traffic;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use landbridge_apiserver_api::checks::Check;
-use landbridge_apiserver_api::v1::{
+use landbridge_api::admin::{
     CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths, Path,
     PeerStatus, ReplicaStatus, ServicePort, ServiceStatus,
 };
+use landbridge_api::checks::Check;
 use landbridge_kvstore_schema::{
     AddressType, ClusterId, ClusterName, Kind, LocalService, NamespacedName, Node, NodeReport, ObjectName,
     Peer, TrafficRecords, Validity, count_backends,

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use landbridge_agent_api::trace::trace_client::TraceClient;
-use landbridge_agent_api::trace::trace_server::Trace;
-use landbridge_agent_api::trace::{
+use landbridge_api::trace::trace_client::TraceClient;
+use landbridge_api::trace::trace_server::Trace;
+use landbridge_api::trace::{
     ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, FindRequest, FindResponse, Pod,
 };
 use landbridge_kvstore_schema::{NamespacedName, ObjectName};

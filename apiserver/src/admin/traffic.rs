@@ -14,7 +14,7 @@ mod last_backends;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-use landbridge_apiserver_api::v1::{DrainRequest, DrainResponse, SetWeightsRequest, SetWeightsResponse};
+use landbridge_api::admin::{DrainRequest, DrainResponse, SetWeightsRequest, SetWeightsResponse};
 use landbridge_kvstore_schema::{
     ClientTraffic, ClusterName, Drains, LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalService,
     NamespacedName, ObjectName, Ramp,

@@ -22,9 +22,9 @@ use k8s_openapi::api::authentication::v1::TokenReviewStatus;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
-use landbridge_apiserver_api::certificates::CA_CONFIG_MAP;
-use landbridge_apiserver_api::certificates::v1::certificates_server::{Certificates, CertificatesServer};
-use landbridge_apiserver_api::certificates::v1::{SignAgentCertificateRequest, SignAgentCertificateResponse};
+use landbridge_api::certificates::CA_CONFIG_MAP;
+use landbridge_api::certificates::v1::certificates_server::{Certificates, CertificatesServer};
+use landbridge_api::certificates::v1::{SignAgentCertificateRequest, SignAgentCertificateResponse};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::ObjectName;
 use serde_json::json;
@@ -164,7 +164,7 @@ impl Certificates for Service {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::authentication::v1::UserInfo;
-    use landbridge_apiserver_api::certificates::AUDIENCE;
+    use landbridge_api::certificates::AUDIENCE;
 
     use super::*;
 

@@ -25,8 +25,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
-use landbridge_agent_api::hubble::observer::observer_server::ObserverServer;
-use landbridge_agent_api::traffic::traffic_server::TrafficServer;
+use landbridge_api::hubble::observer::observer_server::ObserverServer;
+use landbridge_api::traffic::traffic_server::TrafficServer;
 use landbridge_daemon::mutual_tls::{ServerFiles, accept, until_revoked};
 use landbridge_kvstore_schema::{ClientKey, ClusterName};
 use tokio::net::TcpListener;

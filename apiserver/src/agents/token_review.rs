@@ -3,7 +3,7 @@
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus, UserInfo};
 use kube::api::PostParams;
 use kube::{Api, Client};
-use landbridge_apiserver_api::certificates::AUDIENCE;
+use landbridge_api::certificates::AUDIENCE;
 use landbridge_daemon::chain;
 
 /// # Errors

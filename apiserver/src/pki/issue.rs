@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-use landbridge_apiserver_api::certificates::hubble_names;
+use landbridge_api::certificates::hubble_names;
 use landbridge_kvstore_schema::ClusterName;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose, IsCa,

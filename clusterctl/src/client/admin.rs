@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use hyper_util::rt::TokioIo;
-use landbridge_agent_api::trace::trace_client::TraceClient;
-use landbridge_agent_api::{FlowServer, OWN_NODES_ONLY};
-use landbridge_apiserver_api::v1::admin_client::AdminClient;
+use landbridge_api::admin::admin_client::AdminClient;
+use landbridge_api::trace::trace_client::TraceClient;
+use landbridge_flows::{FlowServer, OWN_NODES_ONLY};
 use landbridge_output::escaped_lines;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use landbridge_apiserver_api::v1::DescribeClusterRequest;
+use landbridge_api::admin::DescribeClusterRequest;
 use landbridge_output::escaped;
 use tokio::task::JoinSet;
 

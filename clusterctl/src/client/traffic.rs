@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use landbridge_agent_api::traffic::traffic_client::TrafficClient;
-use landbridge_agent_api::traffic::{Edge, WatchRequest, WatchResponse};
-use landbridge_agent_api::{OWN_NODES_ONLY, TrafficTotals};
+use landbridge_api::traffic::traffic_client::TrafficClient;
+use landbridge_api::traffic::{Edge, WatchRequest, WatchResponse};
+use landbridge_flows::{OWN_NODES_ONLY, TrafficTotals};
 use landbridge_output::escaped;
 use serde::Serialize;
 use tokio::time::timeout;

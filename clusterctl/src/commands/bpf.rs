@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
-use landbridge_agent_api::maps::maps_client::MapsClient;
-use landbridge_agent_api::maps::{
+use landbridge_api::maps::maps_client::MapsClient;
+use landbridge_api::maps::{
     Address, Backend, Connection, ListRequest, ListResponse, Map, PodPolicy, Rule, Service,
 };
 use landbridge_output::{Format, Listing, Tone, eprintln, escaped, print_paged};

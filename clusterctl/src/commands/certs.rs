@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use clap::Args;
-use landbridge_apiserver_api::v1::CertificateStatus;
+use landbridge_api::admin::CertificateStatus;
 use landbridge_output::{Listing, Tone, escaped};
 use serde_json::json;
 

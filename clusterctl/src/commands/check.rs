@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::anyhow;
 use clap::Args;
-use landbridge_apiserver_api::checks::{self, Check, Part};
+use landbridge_api::checks::{self, Check, Part};
 use landbridge_output::{API_VERSION, Mark, Tone, escaped, print_line};
 use serde::Serialize;
 
@@ -211,7 +211,7 @@ fn title(check: &Check) -> String {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_apiserver_api::v1::{GetStatusResponse, PeerStatus};
+    use landbridge_api::admin::{GetStatusResponse, PeerStatus};
 
     use super::*;
 

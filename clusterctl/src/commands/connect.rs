@@ -18,7 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
-use landbridge_apiserver_api::v1::{
+use landbridge_api::admin::{
     AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest,
     GetStatusResponse, RemovePeerRequest, RequestCertificateRequest, SignCertificateRequest,
 };

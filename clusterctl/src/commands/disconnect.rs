@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use landbridge_apiserver_api::v1::{DescribeClusterRequest, RemovePeerRequest};
+use landbridge_api::admin::{DescribeClusterRequest, RemovePeerRequest};
 use landbridge_output::{Mark, eprintln, escaped, print_line};
 
 use crate::client::admin::Cluster;

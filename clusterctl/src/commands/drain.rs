@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{anyhow, bail, ensure};
 use clap::Args;
 use futures_util::future::{join_all, try_join_all};
-use landbridge_apiserver_api::v1::{DrainRequest, DrainResponse, DrainStatus};
+use landbridge_api::admin::{DrainRequest, DrainResponse, DrainStatus};
 use landbridge_output::{Mark, eprintln, escaped, print_line};
 use tonic::Code;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use k8s_openapi::jiff::Timestamp;
-use landbridge_apiserver_api::v1::FailoverStatus;
+use landbridge_api::admin::FailoverStatus;
 use landbridge_output::{Format, Mark, escaped, print_line};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -166,7 +166,7 @@ fn changes(before: &State, now: &State) -> Vec<Event> {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_apiserver_api::v1::GetStatusResponse;
+    use landbridge_api::admin::GetStatusResponse;
 
     use super::*;
     use crate::terminal::reading::Unreachable;

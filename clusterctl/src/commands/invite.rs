@@ -8,8 +8,8 @@ use std::{fs, io};
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use landbridge_apiserver_api::invites::invites_client::InvitesClient;
-use landbridge_apiserver_api::invites::{CreateRequest, ListRequest, ListResponse, RevokeRequest};
+use landbridge_api::invites::invites_client::InvitesClient;
+use landbridge_api::invites::{CreateRequest, ListRequest, ListResponse, RevokeRequest};
 use landbridge_output::{Format, Listing, Mark, eprintln, escaped, print_line};
 use serde_json::json;
 

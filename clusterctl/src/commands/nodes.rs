@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::Args;
-use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths};
+use landbridge_api::admin::{GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths};
 use landbridge_output::{Listing, Tone, escaped};
 
 use crate::terminal::cells::{in_cluster, list, millis};

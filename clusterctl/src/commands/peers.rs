@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use landbridge_apiserver_api::v1::{GetStatusResponse, PeerStatus};
+use landbridge_api::admin::{GetStatusResponse, PeerStatus};
 use landbridge_output::{Listing, Tone, escaped};
 
 use crate::terminal::cells::{ago, in_cluster, millis};

@@ -8,8 +8,8 @@ use std::{fs, io};
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use landbridge_apiserver_api::policies::policies_client::PoliciesClient;
-use landbridge_apiserver_api::policies::{File, Finding, LintRequest, LintResponse};
+use landbridge_api::policies::policies_client::PoliciesClient;
+use landbridge_api::policies::{File, Finding, LintRequest, LintResponse};
 use landbridge_output::{Format, Listing, Mark, Tone, escaped, print_line};
 use serde_json::json;
 

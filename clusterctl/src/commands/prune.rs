@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use landbridge_apiserver_api::v1::PruneRequest;
+use landbridge_api::admin::PruneRequest;
 use landbridge_output::{Mark, print_line};
 
 use crate::client::admin::Cluster;

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use landbridge_apiserver_api::v1::{FinishCaReplacementRequest, StartCaReplacementRequest};
+use landbridge_api::admin::{FinishCaReplacementRequest, StartCaReplacementRequest};
 use landbridge_output::{Mark, escaped, print_line};
 
 use crate::client::admin::Cluster;

@@ -23,7 +23,7 @@ use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, LogParams};
 use kube::{Api, ResourceExt as _};
-use landbridge_apiserver_api::v1::GetStatusRequest;
+use landbridge_api::admin::GetStatusRequest;
 use landbridge_output::{Mark, print_line, strip_colors};
 
 use self::redaction::Redaction;

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
-use landbridge_apiserver_api::v1::{GetStatusRequest, SetWeightsRequest, SetWeightsResponse};
+use landbridge_api::admin::{GetStatusRequest, SetWeightsRequest, SetWeightsResponse};
 use landbridge_output::{Mark, eprintln, escaped, print_line};
 use tonic::{Code, Response, Status};
 

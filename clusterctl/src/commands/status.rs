@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::Args;
-use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse, ReplicaStatus};
+use landbridge_api::admin::{GetStatusRequest, GetStatusResponse, ReplicaStatus};
 use landbridge_output::{API_VERSION, Format, Mark, Tone, escaped, table};
 use serde::Serialize;
 

@@ -93,7 +93,7 @@ fn listing(answers: &Answers) -> anyhow::Result<Listing> {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_agent_api::traffic::{DropCount, Edge, LatencyBucket, WatchResponse, Workload};
+    use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, WatchResponse, Workload};
     use landbridge_output::Format;
 
     use super::*;

@@ -16,8 +16,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use landbridge_agent_api::trace::destination::Kind;
-use landbridge_agent_api::trace::{DepartRequest, Destination, FindRequest, FindResponse};
+use landbridge_api::trace::destination::Kind;
+use landbridge_api::trace::{DepartRequest, Destination, FindRequest, FindResponse};
 use landbridge_output::{Format, print_line};
 use serde_json::Value;
 use tokio::net::lookup_host;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
-use landbridge_agent_api::TrafficTotals;
-use landbridge_agent_api::traffic::WatchResponse;
-use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse};
+use landbridge_api::admin::{GetStatusRequest, GetStatusResponse};
+use landbridge_api::traffic::WatchResponse;
+use landbridge_flows::TrafficTotals;
 use landbridge_output::{
     Format, Listing, Mark, clear_screen, disable_pager, eprintln, escaped_lines, print_paged,
 };

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use landbridge_apiserver_api::v1::ConfirmPeerRequest;
-use landbridge_apiserver_api::v1::admin_client::AdminClient;
+use landbridge_api::admin::ConfirmPeerRequest;
+use landbridge_api::admin::admin_client::AdminClient;
 use landbridge_lab::wait_until;
 use tempfile::TempDir;
 use tonic::Status;

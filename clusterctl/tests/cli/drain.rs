@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Output;
 
-use landbridge_apiserver_api::v1::ConfirmPeerRequest;
+use landbridge_api::admin::ConfirmPeerRequest;
 use landbridge_lab::wait_until;
 use serde_json::Value;
 

@@ -7,9 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use landbridge_apiserver_api::v1::{
-    CertificateStatus, GetStatusRequest, GetStatusResponse, NodeStatus, PeerStatus,
-};
+use landbridge_api::admin::{CertificateStatus, GetStatusRequest, GetStatusResponse, NodeStatus, PeerStatus};
 use landbridge_lab::wait_until;
 use tokio::net::UnixListener;
 use tokio::runtime::Builder;

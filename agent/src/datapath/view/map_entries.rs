@@ -8,7 +8,7 @@ mod names;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use landbridge_agent_api::maps::{
+use landbridge_api::maps::{
     Address as AddressEntry, Backend, Connection, ListResponse, Map, PodPolicy, Rule, Service,
 };
 use landbridge_bpf_loader::MapError;

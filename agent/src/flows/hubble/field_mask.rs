@@ -1,6 +1,6 @@
 //! The fields of a flow that a client wants.
 
-use landbridge_agent_api::hubble::flow::{Endpoint, Flow};
+use landbridge_api::hubble::flow::{Endpoint, Flow};
 
 type Clear = fn(&mut Flow);
 
@@ -76,7 +76,7 @@ impl FieldMask {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_agent_api::hubble::flow::Ip;
+    use landbridge_api::hubble::flow::Ip;
 
     use super::*;
 

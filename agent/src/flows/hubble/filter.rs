@@ -15,8 +15,8 @@ mod label_selector;
 
 use std::fmt::{self, Display};
 
-use landbridge_agent_api::hubble::flow::{EventTypeFilter, FlowFilter, TcpFlags};
 use landbridge_agent_mesh::NodeRef;
+use landbridge_api::hubble::flow::{EventTypeFilter, FlowFilter, TcpFlags};
 use landbridge_bpf_maps::{EventKind, TracePoint};
 use landbridge_kvstore_schema::Labels;
 use prost::Message;

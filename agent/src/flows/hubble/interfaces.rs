@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 
-use landbridge_agent_api::hubble::flow::NetworkInterface;
+use landbridge_api::hubble::flow::NetworkInterface;
 use rustix::net::{AddressFamily, SocketType, netdevice};
 
 /// Names that one client remembers. Interfaces come and go with pods.

@@ -2,12 +2,12 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use landbridge_agent_api::hubble::flow::layer4::Protocol;
-use landbridge_agent_api::hubble::flow::{
+use landbridge_agent_mesh::{AddressName, NodeRef, PolicyMatch};
+use landbridge_api::hubble::flow::layer4::Protocol;
+use landbridge_api::hubble::flow::{
     self, Emitter, EventType, FlowType, Icmp, Ip, IpVersion, Layer4, NetworkInterface, Ports,
     SocketTranslationPoint, Tcp, TcpFlags, TraceObservationPoint, TrafficDirection,
 };
-use landbridge_agent_mesh::{AddressName, NodeRef, PolicyMatch};
 use landbridge_bpf_maps::{Direction, EventKind, SocketPoint, TracePoint};
 use landbridge_kvstore_schema::NamespacedName;
 

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use futures_util::stream::{self, Stream, StreamExt};
-use landbridge_agent_api::hubble::flow::{LostEvent, LostEventSource};
-use landbridge_agent_api::hubble::observer::get_flows_response::ResponseTypes;
-use landbridge_agent_api::hubble::observer::observer_server::Observer;
-use landbridge_agent_api::hubble::observer::{
+use landbridge_agent_mesh::NodeRef;
+use landbridge_api::hubble::flow::{LostEvent, LostEventSource};
+use landbridge_api::hubble::observer::get_flows_response::ResponseTypes;
+use landbridge_api::hubble::observer::observer_server::Observer;
+use landbridge_api::hubble::observer::{
     GetEventsRequest, GetEventsResponse, GetFlowsRequest, GetFlowsResponse, GetNamespacesRequest,
     GetNamespacesResponse, GetNodesRequest, GetNodesResponse, Namespace, ServerStatusRequest,
     ServerStatusResponse,
 };
-use landbridge_agent_mesh::NodeRef;
 use landbridge_kvstore_schema::Labels;
 use prost::Message;
 use tokio::sync::watch;

@@ -6,10 +6,10 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt};
-use landbridge_agent_api::hubble::peer::peer_server::Peer;
-use landbridge_agent_api::hubble::peer::{ChangeNotification, ChangeNotificationType, NotifyRequest, Tls};
 use landbridge_agent_mesh::MeshNode;
-use landbridge_apiserver_api::certificates::hubble_names;
+use landbridge_api::certificates::hubble_names;
+use landbridge_api::hubble::peer::peer_server::Peer;
+use landbridge_api::hubble::peer::{ChangeNotification, ChangeNotificationType, NotifyRequest, Tls};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use landbridge_agent_api::v1::MonitorRequest;
 use landbridge_agent_mesh::AddressName;
+use landbridge_api::node::MonitorRequest;
 use landbridge_bpf_maps::EventKind;
 
 use super::wire::type_name;

@@ -1,8 +1,8 @@
 //! Converts flows to messages of the node API. `landbridge-agent monitor` prints these as text or JSON.
 
-use landbridge_agent_api::v1::monitor_response::Event;
-use landbridge_agent_api::v1::{self, MonitorResponse};
 use landbridge_agent_mesh::{AddressName, PolicyName};
+use landbridge_api::node::monitor_response::Event;
+use landbridge_api::node::{self, MonitorResponse};
 use landbridge_bpf_maps::{Direction, EventKind, SocketPoint};
 
 use super::FlowEvent;
@@ -30,8 +30,8 @@ pub(crate) fn response(event: FlowEvent) -> MonitorResponse {
     MonitorResponse { event: Some(event) }
 }
 
-fn message(flow: &Flow) -> v1::Flow {
-    let common = v1::Flow {
+fn message(flow: &Flow) -> node::Flow {
+    let common = node::Flow {
         time: humantime::format_rfc3339_micros(flow.time).to_string(),
         r#type: type_name(flow.kind()).to_owned(),
         verdict: flow.verdict.name().to_owned(),
@@ -45,7 +45,7 @@ fn message(flow: &Flow) -> v1::Flow {
         source: flow.source.as_ref().map(endpoint),
         destination: flow.destination.as_ref().map(endpoint),
         protocol: protocol_name(flow.protocol),
-        ..v1::Flow::default()
+        ..node::Flow::default()
     };
     match &flow.details {
         FlowDetails::Packet(packet) => with_packet(common, packet),
@@ -53,10 +53,10 @@ fn message(flow: &Flow) -> v1::Flow {
     }
 }
 
-fn with_packet(common: v1::Flow, packet: &PacketDetails) -> v1::Flow {
+fn with_packet(common: node::Flow, packet: &PacketDetails) -> node::Flow {
     let flags = TCP_FLAGS.iter().enumerate().filter(|(bit, _)| packet.tcp_flags >> bit & 1 != 0);
     let policy = packet.policy.as_ref();
-    v1::Flow {
+    node::Flow {
         observation_point: match packet.kind {
             EventKind::Trace => packet.trace_point.map_or("unknown", trace_point_name).to_owned(),
             _ => String::new(),
@@ -71,8 +71,8 @@ fn with_packet(common: v1::Flow, packet: &PacketDetails) -> v1::Flow {
     }
 }
 
-fn with_socket(common: v1::Flow, socket: &SocketDetails) -> v1::Flow {
-    v1::Flow {
+fn with_socket(common: node::Flow, socket: &SocketDetails) -> node::Flow {
+    node::Flow {
         observation_point: match socket.point {
             SocketPoint::BeforeForward => "pre-xlate-fwd",
             SocketPoint::AfterForward => "post-xlate-fwd",
@@ -86,12 +86,12 @@ fn with_socket(common: v1::Flow, socket: &SocketDetails) -> v1::Flow {
     }
 }
 
-fn endpoint(endpoint: &FlowEndpoint) -> v1::FlowEndpoint {
-    let mut message = v1::FlowEndpoint {
+fn endpoint(endpoint: &FlowEndpoint) -> node::FlowEndpoint {
+    let mut message = node::FlowEndpoint {
         address: endpoint.address.to_string(),
         port: endpoint.port.into(),
         identity: endpoint.identity,
-        ..v1::FlowEndpoint::default()
+        ..node::FlowEndpoint::default()
     };
     match endpoint.name.as_deref() {
         Some(AddressName::Pod { cluster, pod }) => {
@@ -115,9 +115,9 @@ fn endpoint(endpoint: &FlowEndpoint) -> v1::FlowEndpoint {
     message
 }
 
-fn policy_name(PolicyName { kind, namespace, name, rule }: &PolicyName) -> v1::Policy {
+fn policy_name(PolicyName { kind, namespace, name, rule }: &PolicyName) -> node::Policy {
     let namespace = namespace.clone().unwrap_or_default();
-    v1::Policy { kind: (*kind).to_owned(), namespace, name: name.clone(), rule: *rule }
+    node::Policy { kind: (*kind).to_owned(), namespace, name: name.clone(), rule: *rule }
 }
 
 #[cfg(test)]

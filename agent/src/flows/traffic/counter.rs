@@ -9,7 +9,7 @@
 //!
 //! Each connection counts once in the whole mesh. The node of the source counts those of its pods. The node of the
 //! destination counts all others, and also those of other nodes' pods, which are
-//! [marked](landbridge_agent_api::traffic::Edge::counted_by_destination): they are needed only if the cluster of the source
+//! [marked](landbridge_api::traffic::Edge::counted_by_destination): they are needed only if the cluster of the source
 //! reports nothing.
 
 use std::collections::HashMap;
@@ -18,10 +18,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use landbridge_agent_api::traffic::{DropCount, Edge, LatencyBucket, WatchResponse};
-use landbridge_agent_api::{TrafficTotals, latency_bound};
 use landbridge_agent_mesh::{AddressName, PolicyExplanation};
+use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, WatchResponse};
 use landbridge_bpf_maps::{EventKind, Reason, SocketPoint, TracePoint};
+use landbridge_flows::{TrafficTotals, latency_bound};
 use landbridge_kvstore_schema::{ClusterName, IpPrefix};
 
 use super::super::hubble::message::{is_reply, protocol_name};

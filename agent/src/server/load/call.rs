@@ -12,7 +12,7 @@ use hyper::client::conn::http1;
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
 use hyper::http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
-use landbridge_agent_api::load::Outcome;
+use landbridge_api::load::Outcome;
 use landbridge_bpf_loader::ConnectedSockets;
 use landbridge_daemon::chain;
 use rustix::io::Errno;

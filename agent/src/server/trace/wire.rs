@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use landbridge_agent_api::trace::destination::Kind;
-use landbridge_agent_api::trace::{self as api, Carrier, DepartRequest, DepartResponse, Packet};
 use landbridge_agent_mesh::{
     AddressName, Arrival, Departure, Destination, FirstPacket, NearestRule, NodeRef, Question, Sender, Step,
     Way,
 };
+use landbridge_api::trace::destination::Kind;
+use landbridge_api::trace::{self as api, Carrier, DepartRequest, DepartResponse, Packet};
 use landbridge_bpf_maps::Address;
 use landbridge_kvstore_schema::{ClusterName, NamespacedName, ObjectName};
 use tonic::Status;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use landbridge_apiserver_api::faults::fault::Target;
-use landbridge_apiserver_api::faults::{ActiveFault, Fault, StoreLeader};
+use landbridge_api::faults::fault::Target;
+use landbridge_api::faults::{ActiveFault, Fault, StoreLeader};
 use landbridge_kvstore_client::{ClientOptions, KvClient};
 
 use super::super::AdminContext;

@@ -3,13 +3,13 @@
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use landbridge_apiserver_api::invites::join_client::JoinClient;
-use landbridge_apiserver_api::invites::join_server::Join;
-use landbridge_apiserver_api::v1::{
+use landbridge_api::admin::{
     AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest,
     DescribeClusterResponse, GetStatusRequest, GetStatusResponse, RemovePeerRequest, RemovePeerResponse,
     RequestCertificateRequest, RequestCertificateResponse, SignCertificateRequest, SignCertificateResponse,
 };
+use landbridge_api::invites::join_client::JoinClient;
+use landbridge_api::invites::join_server::Join;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use landbridge_apiserver_api::invites::join_server::JoinServer;
+use landbridge_api::invites::join_server::JoinServer;
 use landbridge_daemon::mutual_tls::{ServerFiles, accept};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;

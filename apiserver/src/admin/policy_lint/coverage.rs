@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_apiserver_api::checks;
+use landbridge_api::checks;
 use landbridge_kvstore_schema::{
     Entity, IpPrefix, LabelExpression, LabelOperator, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
 };

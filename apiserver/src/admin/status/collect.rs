@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime};
 
-use landbridge_apiserver_api::checks::{self, Check};
-use landbridge_apiserver_api::v1::{GetStatusRequest, GetStatusResponse};
+use landbridge_api::admin::{GetStatusRequest, GetStatusResponse};
+use landbridge_api::checks::{self, Check};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_apiserver_api::v1::FailoverStatus;
+use landbridge_api::admin::FailoverStatus;
 use landbridge_kvstore_schema::{FailoverReport, NamespacedName, NodeReport, ObjectName};
 
 use super::count;

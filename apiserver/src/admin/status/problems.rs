@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landbridge_apiserver_api::checks::{self, Check};
+use landbridge_api::checks::{self, Check};
 use landbridge_kvstore_schema::{ClusterName, MapUsage, ObjectName, Validity};
 
 use super::{PeerSnapshot, StatusSnapshot};

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use landbridge_apiserver_api::v1::ReplicaStatus;
+use landbridge_api::admin::ReplicaStatus;
 use landbridge_kvstore_client::{ClientOptions, KvClient};
 use landbridge_kvstore_schema::PUBLISHER_LOCK;
 use landbridge_kvstore_server::engine::ClusterMember;

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use landbridge_apiserver_api::checks;
+use landbridge_api::checks;
 use landbridge_kvstore_schema::{Drains, MapUsage, MaxClusters, PathReport, Ramp};
 
 use super::*;

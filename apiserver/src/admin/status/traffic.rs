@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_apiserver_api::v1::{DrainStatus, WeightStatus};
+use landbridge_api::admin::{DrainStatus, WeightStatus};
 use landbridge_kvstore_schema::{
     ClientTraffic, ClusterName, Drains, LandbridgeRecord, NamespacedName, Ramp, TrafficRecords,
 };

@@ -5,15 +5,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::stream::{Stream, StreamExt};
-use landbridge_agent_api::hubble::observer::observer_server::Observer;
-use landbridge_agent_api::hubble::observer::{
+use landbridge_api::certificates::hubble_names;
+use landbridge_api::hubble::observer::observer_server::Observer;
+use landbridge_api::hubble::observer::{
     GetEventsRequest, GetEventsResponse, GetFlowsRequest, GetFlowsResponse, GetNamespacesRequest,
     GetNamespacesResponse, GetNodesRequest, GetNodesResponse, Namespace, Node, ServerStatusRequest,
     ServerStatusResponse, Tls,
 };
-use landbridge_agent_api::hubble::relay::NodeState;
-use landbridge_agent_api::{FlowServer, FlowServers, OWN_NODES_ONLY, merged_flows};
-use landbridge_apiserver_api::certificates::hubble_names;
+use landbridge_api::hubble::relay::NodeState;
+use landbridge_flows::{FlowServer, FlowServers, OWN_NODES_ONLY, merged_flows};
 use landbridge_kvstore_schema::{ClusterName, ObjectName};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;

@@ -1,9 +1,9 @@
 //! Checks the responses of a connected cluster, which is not trusted. Pure.
 
-use landbridge_agent_api::hubble::flow::{Endpoint, Flow, LostEvent, Policy, Service};
-use landbridge_agent_api::hubble::observer::GetFlowsResponse;
-use landbridge_agent_api::hubble::observer::get_flows_response::ResponseTypes;
-use landbridge_agent_api::hubble::relay::NodeStatusEvent;
+use landbridge_api::hubble::flow::{Endpoint, Flow, LostEvent, Policy, Service};
+use landbridge_api::hubble::observer::GetFlowsResponse;
+use landbridge_api::hubble::observer::get_flows_response::ResponseTypes;
+use landbridge_api::hubble::relay::NodeStatusEvent;
 use landbridge_kvstore_schema::ClusterName;
 use prost::Message;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use landbridge_agent_api::FlowServer;
+use landbridge_flows::FlowServer;
 use landbridge_kvstore_schema::{ClusterName, Peer};
 use tonic::transport::Channel;
 

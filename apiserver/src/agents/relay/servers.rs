@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use landbridge_agent_api::FlowServer;
-use landbridge_agent_api::hubble::observer::observer_client;
+use landbridge_api::hubble::observer::observer_client;
+use landbridge_flows::FlowServer;
 use landbridge_kvstore_schema::{ClusterName, ObjectName};
 use tokio::time::timeout;
 use tonic::transport::Channel;

@@ -1,7 +1,7 @@
 //! Adds up the status of several servers. Pure.
 
-use landbridge_agent_api::FlowServer;
-use landbridge_agent_api::hubble::observer::ServerStatusResponse;
+use landbridge_api::hubble::observer::ServerStatusResponse;
+use landbridge_flows::FlowServer;
 use landbridge_kvstore_schema::ObjectName;
 use tonic::Status;
 

@@ -1,9 +1,9 @@
 //! Connections between workloads, on all nodes.
 
 use futures_util::stream::StreamExt;
-use landbridge_agent_api::merged_traffic;
-use landbridge_agent_api::traffic::traffic_server::Traffic;
-use landbridge_agent_api::traffic::{WatchRequest, WatchResponse};
+use landbridge_api::traffic::traffic_server::Traffic;
+use landbridge_api::traffic::{WatchRequest, WatchResponse};
+use landbridge_flows::merged_traffic;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 

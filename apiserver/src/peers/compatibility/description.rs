@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::SystemTime;
 
-use landbridge_apiserver_api::v1::DescribeClusterResponse;
+use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::{ClusterName, IpPrefix};
 
 use crate::objects::addresses::{Addresses, is_host_range, url_host};

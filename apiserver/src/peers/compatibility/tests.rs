@@ -1,6 +1,6 @@
 use std::time::{Duration, SystemTime};
 
-use landbridge_apiserver_api::v1::DescribeClusterResponse;
+use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::MaxClusters;
 use proptest::prelude::*;
 

@@ -4,15 +4,15 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use landbridge_api::admin::admin_client::AdminClient;
+use landbridge_api::admin::{
+    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest,
+    GetStatusResponse, RequestCertificateRequest, SignCertificateRequest,
+};
 use landbridge_apiserver::config::{Config, ServeArgs};
 use landbridge_apiserver::pki::Pki;
 use landbridge_apiserver::pki::user::User;
 use landbridge_apiserver::serve::Apiserver;
-use landbridge_apiserver_api::v1::admin_client::AdminClient;
-use landbridge_apiserver_api::v1::{
-    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest,
-    GetStatusResponse, RequestCertificateRequest, SignCertificateRequest,
-};
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::ClusterName;
 use landbridge_lab::{unused_port, wait_until_async};

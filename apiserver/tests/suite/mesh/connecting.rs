@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
 
-use landbridge_apiserver_api::v1::RemovePeerRequest;
+use landbridge_api::admin::RemovePeerRequest;
 use landbridge_kvstore_schema::{ClusterConfig, ClusterName, LandbridgeRecord, MaxClusters, Peer};
 use tonic::Code;
 

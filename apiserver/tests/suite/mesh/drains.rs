@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use landbridge_apiserver_api::v1::{DrainRequest, DrainResponse, RemovePeerRequest, SetWeightsRequest};
+use landbridge_api::admin::{DrainRequest, DrainResponse, RemovePeerRequest, SetWeightsRequest};
 use landbridge_kvstore_schema::{ClusterName, Drains, LandbridgeRecord, Ramp};
 use landbridge_lab::wait_until_async;
 

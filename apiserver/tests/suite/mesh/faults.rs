@@ -1,7 +1,7 @@
 //! Faults for drills: what the apiserver refuses, and which nodes it reports.
 
-use landbridge_apiserver_api::faults::faults_client::FaultsClient;
-use landbridge_apiserver_api::faults::{
+use landbridge_api::faults::faults_client::FaultsClient;
+use landbridge_api::faults::{
     Effect, Fault, InjectRequest, ListRequest, Remote, RemoveRequest, StoreLeader, fault::Target,
 };
 use tonic::Code;

@@ -4,14 +4,14 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use landbridge_apiserver::pki::KeyRequest;
-use landbridge_apiserver_api::invites::invites_client::InvitesClient;
-use landbridge_apiserver_api::invites::join_client::JoinClient;
-use landbridge_apiserver_api::invites::{CreateRequest, ListRequest, RevokeRequest};
-use landbridge_apiserver_api::v1::{
+use landbridge_api::admin::{
     AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, RemovePeerRequest, RequestCertificateRequest,
     SignCertificateRequest,
 };
+use landbridge_api::invites::invites_client::InvitesClient;
+use landbridge_api::invites::join_client::JoinClient;
+use landbridge_api::invites::{CreateRequest, ListRequest, RevokeRequest};
+use landbridge_apiserver::pki::KeyRequest;
 use landbridge_lab::wait_until_async;
 use serde_json::Value;
 use tonic::transport::Channel;

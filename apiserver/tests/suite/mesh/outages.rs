@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, SystemTime};
 
-use landbridge_apiserver_api::v1::PruneRequest;
+use landbridge_api::admin::PruneRequest;
 use landbridge_kvstore_schema::rfc3339;
 use landbridge_lab::wait_until_async;
 

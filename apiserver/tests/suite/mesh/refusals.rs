@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use landbridge_apiserver_api::v1::{
+use landbridge_api::admin::{
     AddPeerRequest, DescribeClusterResponse, RequestCertificateRequest, SignCertificateRequest,
 };
 use tonic::{Code, Status};

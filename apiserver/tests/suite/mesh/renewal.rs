@@ -3,11 +3,11 @@
 use std::fs;
 use std::time::{Duration, SystemTime};
 
+use landbridge_api::admin::{FinishCaReplacementRequest, StartCaReplacementRequest};
 use landbridge_apiserver::peers::key_files::KeyFiles;
 use landbridge_apiserver::pki::user::User;
 use landbridge_apiserver::pki::{Certificate, CertificateFiles, KeyRequest, Pki};
 use landbridge_apiserver::store::revocation::revoke;
-use landbridge_apiserver_api::v1::{FinishCaReplacementRequest, StartCaReplacementRequest};
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::{
     ClientKey, ClusterName, LandbridgeRecord, NodeReport, ObjectName, StoreEndpoints,

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use landbridge_apiserver::pki::Pki;
-use landbridge_apiserver_api::faults::faults_client::FaultsClient;
-use landbridge_apiserver_api::faults::{Fault, InjectRequest, RemoveRequest, StoreLeader, fault::Target};
-use landbridge_apiserver_api::v1::admin_client::AdminClient;
-use landbridge_apiserver_api::v1::{
+use landbridge_api::admin::admin_client::AdminClient;
+use landbridge_api::admin::{
     AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, FinishCaReplacementRequest, GetStatusRequest,
     GetStatusResponse, RequestCertificateRequest, SignCertificateRequest, StartCaReplacementRequest,
 };
+use landbridge_api::faults::faults_client::FaultsClient;
+use landbridge_api::faults::{Fault, InjectRequest, RemoveRequest, StoreLeader, fault::Target};
+use landbridge_apiserver::pki::Pki;
 use landbridge_kvstore_schema::ClusterName;
 use landbridge_lab::{unused_port, wait_until_async};
 use tempfile::TempDir;

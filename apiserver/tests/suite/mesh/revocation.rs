@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use landbridge_apiserver_api::v1::RemovePeerRequest;
+use landbridge_api::admin::RemovePeerRequest;
 use landbridge_kvstore_client::{ClientError, ClientOptions, FeedEvent, KvClient, TlsFiles};
 use landbridge_lab::wait_until_async;
 

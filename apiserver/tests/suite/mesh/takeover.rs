@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use landbridge_api::admin::SignCertificateRequest;
 use landbridge_apiserver::objects::addresses::ClusterCidrs;
 use landbridge_apiserver::peers::key_files::KeyFiles;
 use landbridge_apiserver::peers::shared_keys::SharedKeys;
@@ -11,7 +12,6 @@ use landbridge_apiserver::peers::{PeersContext, run};
 use landbridge_apiserver::pki::{Certificate, Pki};
 use landbridge_apiserver::store::users::Admission;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
-use landbridge_apiserver_api::v1::SignCertificateRequest;
 use landbridge_daemon::Tasks;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, Keyspace, LandbridgeRecord, MaxClusters, Origin, Peer,

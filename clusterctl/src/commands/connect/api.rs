@@ -1,12 +1,12 @@
 //! The calls that connect a cluster: with the rights of an administrator, or with an invite.
 
 use anyhow::{Context as _, anyhow};
-use landbridge_apiserver_api::invites::join_client::JoinClient;
-use landbridge_apiserver_api::v1::{
+use landbridge_api::admin::{
     AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest,
     DescribeClusterResponse, GetStatusRequest, GetStatusResponse, RemovePeerRequest, RemovePeerResponse,
     RequestCertificateRequest, RequestCertificateResponse, SignCertificateRequest, SignCertificateResponse,
 };
+use landbridge_api::invites::join_client::JoinClient;
 use landbridge_output::escaped_lines;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;

@@ -3,7 +3,7 @@
 //! Each cluster also checks the names, IDs and address ranges of the new peer against its other peers.
 
 use anyhow::bail;
-use landbridge_apiserver_api::v1::DescribeClusterResponse;
+use landbridge_api::admin::DescribeClusterResponse;
 
 /// Returns whether the clusters are connected already, so that only certificates and addresses are renewed.
 ///

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_apiserver_api::v1::{GetStatusResponse, NodeStatus, Path};
+use landbridge_api::admin::{GetStatusResponse, NodeStatus, Path};
 
 /// One cluster, and how it sees the other one.
 #[derive(Clone, Copy)]
@@ -149,7 +149,7 @@ impl View<'_> {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_apiserver_api::v1::{OmittedPaths, PeerStatus};
+    use landbridge_api::admin::{OmittedPaths, PeerStatus};
 
     use super::*;
 

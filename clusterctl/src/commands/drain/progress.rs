@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landbridge_apiserver_api::v1::DrainStatus;
+use landbridge_api::admin::DrainStatus;
 use landbridge_output::{Mark, eprintln, print_line};
 use tokio::time::sleep;
 

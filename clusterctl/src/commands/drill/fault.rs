@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Args;
-use landbridge_apiserver_api::faults::fault::Target;
-use landbridge_apiserver_api::faults::{Direction, Effect, Fault, Remote, StoreLeader};
+use landbridge_api::faults::fault::Target;
+use landbridge_api::faults::{Direction, Effect, Fault, Remote, StoreLeader};
 use landbridge_output::escaped;
 
 use crate::terminal::completion::clusters;

@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::{join_all, try_join_all};
-use landbridge_apiserver_api::faults::faults_client::FaultsClient;
-use landbridge_apiserver_api::faults::{
-    Fault, InjectRequest, InjectResponse, ListRequest, MissingNode, RemoveRequest,
-};
+use landbridge_api::faults::faults_client::FaultsClient;
+use landbridge_api::faults::{Fault, InjectRequest, InjectResponse, ListRequest, MissingNode, RemoveRequest};
 use landbridge_output::escaped;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{sleep, timeout};

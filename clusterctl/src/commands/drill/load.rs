@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landbridge_agent_api::load::load_client::LoadClient;
-use landbridge_agent_api::load::{self, Outcome, RunRequest, RunResponse};
+use landbridge_api::load::load_client::LoadClient;
+use landbridge_api::load::{self, Outcome, RunRequest, RunResponse};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail};
-use landbridge_apiserver_api::v1::{DrainRequest, GetStatusRequest, GetStatusResponse, ServiceStatus};
+use landbridge_api::admin::{DrainRequest, GetStatusRequest, GetStatusResponse, ServiceStatus};
 use landbridge_output::escaped;
 use tonic::Code;
 
@@ -273,7 +273,7 @@ fn only_in_peers(status: &GetStatusResponse) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_apiserver_api::v1::NodeStatus;
+    use landbridge_api::admin::NodeStatus;
 
     use super::super::fault::{Disturbance, Link};
     use super::*;

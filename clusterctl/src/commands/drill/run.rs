@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use k8s_openapi::jiff::Timestamp;
-use landbridge_agent_api::load::RunRequest;
+use landbridge_api::load::RunRequest;
 use landbridge_output::{Format, Mark, eprintln, escaped, print_line};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep_until, timeout};

@@ -82,7 +82,7 @@ mod tests {
 
     use clap::CommandFactory as _;
     use kube::ResourceExt;
-    use landbridge_apiserver_api::checks;
+    use landbridge_api::checks;
 
     use super::*;
     use crate::commands::install::values;

@@ -10,7 +10,7 @@ use std::fmt::Display;
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
-use landbridge_agent_api::hubble::flow::FlowFilter;
+use landbridge_api::hubble::flow::FlowFilter;
 use prost::Message;
 
 use self::flags::{Condition, Outcome, Use, flags};
@@ -190,7 +190,7 @@ fn invalid(reason: impl Display) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_agent_api::hubble::flow::{EventTypeFilter, Verdict, Workload};
+    use landbridge_api::hubble::flow::{EventTypeFilter, Verdict, Workload};
 
     use super::*;
 

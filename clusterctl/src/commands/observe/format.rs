@@ -4,9 +4,9 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 use clap::ValueEnum;
-use landbridge_agent_api::hubble::DESCRIPTORS;
-use landbridge_agent_api::hubble::flow::Flow;
-use landbridge_agent_api::hubble::observer::GetFlowsResponse;
+use landbridge_api::hubble::DESCRIPTORS;
+use landbridge_api::hubble::flow::Flow;
+use landbridge_api::hubble::observer::GetFlowsResponse;
 use landbridge_output::{Mark, escaped, print_line, print_table};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions};
@@ -121,7 +121,7 @@ fn time(response: &GetFlowsResponse) -> SystemTime {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_agent_api::Timestamp;
+    use landbridge_api::Timestamp;
 
     use super::*;
 

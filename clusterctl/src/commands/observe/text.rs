@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use landbridge_agent_api::hubble::flow::layer4::Protocol;
-use landbridge_agent_api::hubble::flow::{
+use landbridge_api::hubble::flow::layer4::Protocol;
+use landbridge_api::hubble::flow::{
     Endpoint, Flow, LostEvent, LostEventSource, Policy, Service, TrafficDirection, Verdict,
 };
 use landbridge_bpf_maps::Reason;
@@ -181,7 +181,7 @@ pub(super) fn loss(lost: &LostEvent) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_agent_api::hubble::flow::{EventType, Ip, Layer4, Ports};
+    use landbridge_api::hubble::flow::{EventType, Ip, Layer4, Ports};
 
     use super::*;
 

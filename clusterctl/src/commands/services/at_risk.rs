@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use landbridge_apiserver_api::v1::GetStatusRequest;
+use landbridge_api::admin::GetStatusRequest;
 use landbridge_output::{Listing, Mark, Tone, escaped};
 use serde_json::json;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landbridge_apiserver_api::v1::{DrainStatus, ServiceStatus};
+use landbridge_api::admin::{DrainStatus, ServiceStatus};
 use landbridge_output::{Listing, Tone, escaped};
 use serde::Serialize;
 
@@ -211,7 +211,7 @@ pub(crate) fn listing(answers: &Answers, all: bool) -> anyhow::Result<Listing> {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_apiserver_api::v1::GetStatusResponse;
+    use landbridge_api::admin::GetStatusResponse;
 
     use super::*;
 

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::bail;
 use futures_util::StreamExt;
-use landbridge_agent_api::traffic::{WatchRequest, WatchResponse};
-use landbridge_agent_api::{merged_traffic, reason};
+use landbridge_api::traffic::{WatchRequest, WatchResponse};
+use landbridge_flows::{merged_traffic, reason};
 use landbridge_output::{Mark, escaped_lines, print_line};
 
 use super::shares;

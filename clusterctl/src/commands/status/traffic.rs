@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use landbridge_apiserver_api::v1::{DrainStatus, FailoverStatus, GetStatusResponse, WeightStatus};
+use landbridge_api::admin::{DrainStatus, FailoverStatus, GetStatusResponse, WeightStatus};
 use landbridge_output::escaped;
 
 use crate::commands::drain::{Part, time_until, undo_of};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use futures_util::future::join_all;
-use landbridge_agent_api::FlowServer;
-use landbridge_apiserver_api::v1::GetStatusRequest;
+use landbridge_api::admin::GetStatusRequest;
+use landbridge_flows::FlowServer;
 use landbridge_output::escaped_lines;
 use serde_json::json;
 use tokio::sync::watch;

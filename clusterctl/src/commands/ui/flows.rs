@@ -1,8 +1,8 @@
 //! Selects the flows of cards of the map. Pure.
 
 use anyhow::{Context as _, bail};
-use landbridge_agent_api::hubble::flow::{FlowFilter, Workload};
-use landbridge_agent_api::hubble::observer::GetFlowsRequest;
+use landbridge_api::hubble::flow::{FlowFilter, Workload};
+use landbridge_api::hubble::observer::GetFlowsRequest;
 use prost::Message as _;
 
 /// Flows in a response.

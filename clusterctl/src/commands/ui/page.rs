@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail, ensure};
 use futures_util::stream::{self, StreamExt as _};
 use hyper::body::Bytes;
-use landbridge_apiserver_api::v1::GetMapPageRequest;
+use landbridge_api::admin::GetMapPageRequest;
 
 use crate::client::admin::{Cluster, in_time};
 use crate::client::contexts::ClusterContext;

@@ -1,6 +1,6 @@
 //! The state of all clusters, as the page needs it.
 
-use landbridge_apiserver_api::v1::{DrainStatus, FailoverStatus, GetStatusResponse, ServiceStatus};
+use landbridge_api::admin::{DrainStatus, FailoverStatus, GetStatusResponse, ServiceStatus};
 use serde::Serialize;
 
 use crate::terminal::reading::Unreachable;

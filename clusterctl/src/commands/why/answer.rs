@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
-use landbridge_agent_api::trace::{ArriveRequest, DepartResponse, Obstacle, Packet, RecentDrops, Step, Way};
+use landbridge_api::trace::{ArriveRequest, DepartResponse, Obstacle, Packet, RecentDrops, Step, Way};
 
 use serde::Serialize;
 use tokio::task::JoinSet;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use landbridge_agent_api::trace::{NearestRule, Obstacle};
+use landbridge_api::trace::{NearestRule, Obstacle};
 use landbridge_output::{Mark, escaped, escaped_lines, print_line, print_table};
 
 use super::answer::{Answer, NodeStep, WayAnswer};

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use landbridge_agent_api::hubble::flow::{FlowFilter, Workload};
+use landbridge_api::hubble::flow::{FlowFilter, Workload};
 use landbridge_kvstore_schema::{Family, IpPrefix, NamespacedName, Prefix};
 
 use super::super::message::{Side, cluster, pod, service};

@@ -13,7 +13,7 @@ use std::sync::{Arc, LazyLock};
 
 use cel::parser::PrattParser;
 use cel::{Context, Env, IdedExpr, Value};
-use landbridge_agent_api::hubble::{DESCRIPTORS, flow};
+use landbridge_api::hubble::{DESCRIPTORS, flow};
 use prost_reflect::{self as proto, DescriptorPool, DynamicMessage, MessageDescriptor, ReflectMessage};
 
 use self::check::{BOOL_VALUE, Field, MAX_DEPTH};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use landbridge_agent_api::hubble::flow::Workload;
+use landbridge_api::hubble::flow::Workload;
 use landbridge_bpf_maps::{Direction, Reason, SocketPoint};
 use landbridge_kvstore_schema::{ClusterName, NamespacedName, ObjectName};
 

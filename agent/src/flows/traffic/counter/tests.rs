@@ -1,7 +1,7 @@
 //! Sequences of events as the datapath reports them, see `tests/suite/datapath/events.rs`.
 
-use landbridge_agent_api::traffic::{Kind, Workload};
 use landbridge_agent_mesh::NodeRef;
+use landbridge_api::traffic::{Kind, Workload};
 use landbridge_bpf_maps::{Direction, identity};
 use landbridge_kvstore_schema::{NamespacedName, ObjectName};
 

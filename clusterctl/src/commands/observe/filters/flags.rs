@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use landbridge_agent_api::hubble::flow::{
+use landbridge_api::hubble::flow::{
     DropReason, EventTypeFilter, FlowFilter, IpVersion, NetworkInterface, TcpFlags, TrafficDirection,
     Verdict, Workload,
 };

@@ -1,6 +1,6 @@
 //! Applies `--namespace` and its variants to the names of pods and services. Pure.
 
-use landbridge_agent_api::hubble::flow::FlowFilter;
+use landbridge_api::hubble::flow::FlowFilter;
 
 use super::flags::Outcome;
 

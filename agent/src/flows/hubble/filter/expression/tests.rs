@@ -1,5 +1,5 @@
-use landbridge_agent_api::hubble::flow::layer4::Protocol;
-use landbridge_agent_api::hubble::flow::{Endpoint, Layer4, Tcp, Verdict, Workload};
+use landbridge_api::hubble::flow::layer4::Protocol;
+use landbridge_api::hubble::flow::{Endpoint, Layer4, Tcp, Verdict, Workload};
 
 use super::*;
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::traffic::{DropCount, Edge, LatencyBucket, WatchResponse, Workload};
+use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, WatchResponse, Workload};
 
 /// Edges that are added up. Further ones are omitted, because connected clusters are not trusted.
 const MAX_EDGES: usize = 50_000;

@@ -1,6 +1,6 @@
 //! Checks the responses of a connected cluster, which is not trusted. Pure.
 
-use crate::traffic::{Edge, WatchResponse, Workload};
+use landbridge_api::traffic::{Edge, WatchResponse, Workload};
 
 /// Largest count. Sums of many are still numbers of 64 bits.
 const MAX_COUNT: u64 = 1 << 32;
@@ -80,7 +80,9 @@ mod tests {
             reporting_clusters: ["lyon", "paris"].map(str::to_owned).to_vec(),
             ..WatchResponse::default()
         };
-        response.edges[2].latencies.push(crate::traffic::LatencyBucket { up_to_micros: 1, count: 1 });
+        response.edges[2]
+            .latencies
+            .push(landbridge_api::traffic::LatencyBucket { up_to_micros: 1, count: 1 });
         restrict("lyon", &mut response, 10);
         assert_eq!(response.edges, valid);
         assert_eq!(

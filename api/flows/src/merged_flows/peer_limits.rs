@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
 
 use super::{MAX_NEWEST, PATIENCE};
-use crate::hubble::observer::GetFlowsRequest;
+use landbridge_api::hubble::observer::GetFlowsRequest;
 
 /// How long new flows of this cluster wait for older ones of a peer.
 const MAX_LAG: Duration = Duration::from_secs(2);

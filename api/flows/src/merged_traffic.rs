@@ -23,9 +23,9 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::traffic::traffic_client::TrafficClient;
-use crate::traffic::{WatchRequest, WatchResponse};
 use crate::{FlowServer, FlowServers, TrafficTotals};
+use landbridge_api::traffic::traffic_client::TrafficClient;
+use landbridge_api::traffic::{WatchRequest, WatchResponse};
 
 /// Edges in a response. Each needs a few hundred bytes.
 const MAX_EDGES: usize = 5000;
@@ -313,7 +313,7 @@ async fn receive(name: ServerName, mut stream: Streaming<WatchResponse>) -> Even
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::traffic::{Edge, Workload};
+    use landbridge_api::traffic::{Edge, Workload};
 
     #[test]
     fn a_peer_cannot_change_our_rates_or_push_out_our_edges() {

@@ -29,10 +29,10 @@ use tonic::{Code, Request, Status, Streaming};
 
 use self::peer_limits::{Newest, PEER_TIMEOUT, PeerLimits};
 use self::time_order::{Expected, Next, Server, TimeOrder};
-use crate::hubble::observer::get_flows_response::ResponseTypes;
-use crate::hubble::observer::observer_client::ObserverClient;
-use crate::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
-use crate::hubble::relay::{NodeState, NodeStatusEvent};
+use landbridge_api::hubble::observer::get_flows_response::ResponseTypes;
+use landbridge_api::hubble::observer::observer_client::ObserverClient;
+use landbridge_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
+use landbridge_api::hubble::relay::{NodeState, NodeStatusEvent};
 
 /// Largest response. Most of it are the labels of two pods.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;

@@ -10,8 +10,8 @@ use tonic::Response;
 use tonic::transport::{Endpoint, Server as GrpcServer};
 
 use super::*;
-use crate::hubble::observer::observer_server::{Observer, ObserverServer};
-use crate::hubble::observer::{
+use landbridge_api::hubble::observer::observer_server::{Observer, ObserverServer};
+use landbridge_api::hubble::observer::{
     GetEventsRequest, GetEventsResponse, GetNamespacesRequest, GetNamespacesResponse, GetNodesRequest,
     GetNodesResponse, ServerStatusRequest, ServerStatusResponse,
 };

@@ -1,0 +1,71 @@
+//! The gRPC APIs of agents and apiservers. Their documentation is in `proto/`.
+//!
+//! | API | served by | for |
+//! |---|---|---|
+//! | [`node`] | agent, on its Unix socket | the CNI plugin, `landbridge-agent monitor` |
+//! | [`hubble`], [`traffic`] | agent; the apiserver merges all nodes | `hubble`, `clusterctl observe`, `top` and `ui` |
+//! | [`trace`], [`maps`], [`load`], [`faults`] | agent; the apiserver passes calls on | `clusterctl why`, `bpf` and `drill` |
+//! | [`admin`], [`invites`], [`manifests`], [`policies`] | apiserver | `clusterctl` |
+//! | [`certificates`] | apiserver | agents |
+
+pub mod checks;
+pub mod fault_rules;
+
+pub use generated::landbridge::{
+    admin::v1 as admin, faults::v1 as faults, invites::v1 as invites, load::v1 as load,
+    manifests::v1 as manifests, maps::v1 as maps, node::v1 as node, policies::v1 as policies,
+    trace::v1 as trace, traffic::v1 as traffic,
+};
+pub use prost_types::{FieldMask, Timestamp};
+
+#[expect(
+    unreachable_pub,
+    unused_qualifications,
+    clippy::allow_attributes_without_reason,
+    clippy::pedantic,
+    reason = "generated code"
+)]
+mod generated {
+    include!(concat!(env!("OUT_DIR"), "/all.rs"));
+}
+
+/// The API of Cilium's Hubble. Its packages have fixed names, because clients use them.
+pub mod hubble {
+    pub use crate::generated::{flow, observer, peer, relay};
+
+    /// The definitions of these messages, for their form in JSON (a `FileDescriptorSet`).
+    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/hubble.descriptors"));
+}
+
+/// How `clusterctl` logs in to the admin API on Kubernetes, through a port-forward.
+///
+/// After the TLS handshake, it sends a token and a line break. The apiserver answers with a line: [`login::ACCEPTED`], or the reason
+/// for its refusal. HTTP/2 follows.
+pub mod login {
+    /// The port on 127.0.0.1 in the apiserver's pod.
+    pub const PORT: u16 = 2392;
+    /// The service account of the token. Users who may create its tokens are administrators of Landbridge.
+    pub const SERVICE_ACCOUNT: &str = "landbridge-admin";
+    pub const ACCEPTED: &str = "ok";
+    /// Longest line. A token has about 1 KiB.
+    pub const MAX_LINE_BYTES: u64 = 16 << 10;
+}
+
+/// How agents on Kubernetes get their certificates.
+pub mod certificates {
+    /// The audience that a service account token needs.
+    pub const AUDIENCE: &str = "landbridge.io";
+    /// The ConfigMap with the certificates of the cluster's CA, under the key `ca.crt`.
+    pub const CA_CONFIG_MAP: &str = "landbridge-ca-certificate";
+
+    /// Returns the names in the certificate of an agent, by which Hubble Relay calls it: that of the node, and that of
+    /// every node that lists the others.
+    ///
+    /// Source: Cilium `pkg/hubble/peer/types`, `pkg/hubble/relay/defaults`.
+    pub fn hubble_names(node: &str, cluster: &str) -> [String; 2] {
+        let label = |name: &str| name.replace('.', "-");
+        ["hubble-peer", node].map(|name| format!("{}.{}.hubble-grpc.cilium.io", label(name), label(cluster)))
+    }
+
+    pub use crate::generated::landbridge::certificates::v1;
+}
