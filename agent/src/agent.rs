@@ -30,6 +30,7 @@ use crate::datapath::view::{NodeView, SyncStatus};
 use crate::flows::flow::FlowResolver;
 use crate::flows::monitor::Monitor;
 use crate::flows::recorder::FlowRecorder;
+use crate::flows::ring::FlowRing;
 use crate::health::{HealthProber, Targets};
 use crate::host::firewall::log_dropping_chains;
 use crate::host::local_ports::warn_about_conflicts;
@@ -37,7 +38,7 @@ use crate::host::netlink::{AddressChanges, Netlink};
 use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, OVERLAY_PORT, Uplinks};
 use crate::host::pod_cidr::PodCidr;
 use crate::preflight;
-use crate::server::HubbleServer;
+use crate::server::ApiServer;
 use crate::server::node_api::{NodeService, NodeSocket};
 use crate::services::address_announcer::AddressAnnouncer;
 use crate::services::health_check_ports;
@@ -66,8 +67,7 @@ pub struct Agent {
     health_checks: watch::Receiver<HealthChecks>,
     announcer: AddressAnnouncer,
     monitor: Monitor,
-    /// `None` if it is off.
-    hubble: Option<HubbleServer>,
+    server: ApiServer,
     reporter: Reporter,
     sockets: SocketTerminator,
     slow_start_file: SlowStartFile,
@@ -170,8 +170,8 @@ impl Agent {
         info!(node = %config.node, pod_cidr = %cidr.first(), "datapath ready");
 
         let resolver = FlowResolver::new(view.clone(), cidr.router());
-        let (recorder, hubble) =
-            hubble(&config, &view, faults.clone(), cidr, &connected, &mut registry).await?.unzip();
+        let (recorder, server) =
+            api_server(&config, &view, faults.clone(), cidr, &connected, &mut registry).await?;
         let (monitor, flows, audited) =
             Monitor::new(events, resolver, recorder, config.policy_audit_mode, config.events_per_second);
         let (certificate_renewal, certificate_request) = certificate_renewal(&config, &client).unzip();
@@ -200,7 +200,7 @@ impl Agent {
             health_checks: open_ports,
             announcer,
             monitor,
-            hubble,
+            server,
             reporter,
             node_api: (service, socket),
             view,
@@ -231,9 +231,7 @@ impl Agent {
         let prober = self.prober.run(stop.clone());
         tasks.spawn("health probes", async move { prober.await.context("cannot probe other nodes") });
         tasks.spawn_on_own_thread("monitor", async move { self.monitor.run().await });
-        if let Some(hubble) = self.hubble {
-            tasks.spawn("Hubble", hubble.run(self.client.clone(), stop.clone()));
-        }
+        tasks.spawn("API server", self.server.run(self.client.clone(), stop.clone()));
         let reporter = self.reporter.run(stop.clone());
         tasks.spawn("node report", async move {
             reporter.await;
@@ -285,22 +283,23 @@ fn certificate_renewal(
     Some(CertificateRenewal::new(client.clone(), &config.node, files))
 }
 
-/// Opens the sockets for Hubble's clients, unless it is off.
-async fn hubble(
+/// Opens port 4244. Unless Hubble is off, it also opens Hubble's socket, and returns the recorder of its flows.
+async fn api_server(
     config: &Config,
     view: &NodeView,
     faults: FaultClient,
     pods: PodCidr,
     connected: &Arc<ConnectedSockets>,
     registry: &mut Registry,
-) -> anyhow::Result<Option<(FlowRecorder, HubbleServer)>> {
-    let Some(hubble) = &config.hubble else { return Ok(None) };
-    let (recorder, flows) = FlowRecorder::new(hubble.buffer_bytes, registry);
+) -> anyhow::Result<(Option<FlowRecorder>, ApiServer)> {
+    let hubble = config.server.hubble.as_ref();
+    let (recorder, flows) = hubble.map(|hubble| FlowRecorder::new(hubble.buffer_bytes, registry)).unzip();
+    let flows = flows.unwrap_or_else(|| watch::channel(FlowRing::new(0)).1);
     let node = NodeRef { cluster: config.cluster.clone(), node: config.node.clone() };
     let (tls, connected) = (config.store.tls.clone(), Arc::clone(connected));
     let server =
-        HubbleServer::bind(hubble, tls, node, (view.clone(), faults), pods, flows, connected).await?;
-    Ok(Some((recorder, server)))
+        ApiServer::bind(&config.server, tls, node, (view.clone(), faults), pods, flows, connected).await?;
+    Ok((recorder, server))
 }
 
 /// Updates the readiness checks whenever the reconciler makes progress.

@@ -17,7 +17,7 @@ use landbridge_kvstore_schema::{
 
 use crate::cni::installation::CniDirs;
 use crate::host::node_network::Routing;
-use crate::server::HubbleConfig;
+use crate::server::{HubbleConfig, ServerConfig};
 use crate::store::certificate::CertificateSource;
 
 /// Timeout of one request to the store.
@@ -279,7 +279,7 @@ struct HubbleArgs {
         help_heading = "Hubble"
     )]
     hubble_socket: PathBuf,
-    /// Address for Hubble Relay, with the same port on all nodes
+    /// Address for the apiserver and Hubble Relay, with the same port on all nodes. It is open with --hubble false, too
     ///
     /// It needs TLS: without --tls-ca, the agent does not listen there. Clients need a certificate for the user
     /// `hubble-<cluster>`, which `landbridge-apiserver certificate` issues.
@@ -313,13 +313,10 @@ struct HubbleArgs {
 }
 
 impl HubbleArgs {
-    /// `None` if it is off.
-    fn config(self) -> Option<HubbleConfig> {
-        self.is_enabled.then(|| HubbleConfig {
-            socket: self.hubble_socket,
-            listen: self.hubble_listen,
-            buffer_bytes: usize::from(self.hubble_buffer) << 20,
-        })
+    fn config(self) -> ServerConfig {
+        let hubble =
+            HubbleConfig { socket: self.hubble_socket, buffer_bytes: usize::from(self.hubble_buffer) << 20 };
+        ServerConfig { listen: self.hubble_listen, hubble: self.is_enabled.then_some(hubble) }
     }
 }
 
@@ -426,8 +423,7 @@ pub struct Config {
     pub policy_audit_mode: bool,
     /// Limit of the events that each CPU reports.
     pub events_per_second: NonZeroU32,
-    /// `None` if it is off.
-    pub hubble: Option<HubbleConfig>,
+    pub server: ServerConfig,
     pub map_sizes: MapSizes,
 }
 
@@ -490,7 +486,7 @@ impl TryFrom<Args> for Config {
             masquerade_ports: args.masquerade_ports,
             policy_audit_mode: args.policy_audit_mode,
             events_per_second: args.hubble.events_per_second,
-            hubble: args.hubble.config(),
+            server: args.hubble.config(),
             map_sizes,
         })
     }

@@ -1,16 +1,13 @@
-//! Hubble's API, so that the tools of Cilium's users show the flows of this node.
+//! The agent's gRPC servers.
 //!
-//! ```text
-//! monitor ──► recorder ─┬─► ring ──► reader, filters ──► observer.Observer ─┬─► Unix socket ──► hubble
-//!                       └─► metrics            nodes ──► peer.Peer         ─┴─► port 4244 ────► Hubble Relay
-//! ```
+//! | socket | services | clients |
+//! |---|---|---|
+//! | the node's Unix socket | `Node` | the CNI plugin, `landbridge-agent monitor` |
+//! | port 4244, and Hubble's Unix socket | `Trace`, `Maps`, `Load`, `Faults` | `clusterctl why`, `bpf` and `drill` |
+//! | the same, if Hubble is on | `Observer`, `Peer`, `Traffic` | `hubble`, Hubble Relay, `clusterctl observe`, `top` and `ui` |
 //!
-//! - One task writes the ring and never waits for a client. Each client has a position in the ring and no queue, so
-//!   that a slow client misses flows and needs no memory.
-//! - The port has mutual TLS. A client needs a certificate of this cluster's CA for the user `hubble-<cluster>` or
-//!   `admin-<cluster>`: connected clusters have certificates of this CA, too.
-//! - The same sockets have services for `clusterctl`: `Traffic` counts connections, `Trace` follows them, `Load` opens them,
-//!   `Maps` lists the BPF maps, and `Faults` is for drills. At the port, all but the first are for `admin-<cluster>` only.
+//! The port has mutual TLS. Flows are for the users `hubble-<cluster>` and `admin-<cluster>`, all other services for the
+//! second one only. A certificate of this cluster's CA is not enough: connected clusters have one, too.
 
 mod faults;
 mod health;
@@ -77,19 +74,25 @@ const MAX_REFUSED: usize = 8;
 /// Time for clients to get the end of their streams when the agent stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Settings of the observer.
+/// Settings of the servers for the apiserver and for Hubble's clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServerConfig {
+    /// Address for clients with TLS.
+    pub listen: SocketAddr,
+    /// `None` if it is off.
+    pub hubble: Option<HubbleConfig>,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HubbleConfig {
     /// Unix socket for clients on this node.
     pub socket: PathBuf,
-    /// Address for clients with TLS.
-    pub listen: SocketAddr,
     /// Memory for flows, in bytes.
     pub buffer_bytes: usize,
 }
 
-/// The sockets of the observer, and what it serves.
-pub(crate) struct HubbleServer {
+/// Port 4244 and Hubble's socket, with what they serve.
+pub(crate) struct ApiServer {
     node: Arc<NodeRef>,
     view: NodeView,
     faults: FaultClient,
@@ -97,19 +100,20 @@ pub(crate) struct HubbleServer {
     traffic: TrafficReader,
     traffic_subscribers: TrafficSubscribers,
     connected: Arc<ConnectedSockets>,
-    socket: NodeSocket,
+    /// `None` if Hubble is off.
+    socket: Option<NodeSocket>,
     /// `None` without certificates.
     port: Option<(TcpListener, TlsFiles)>,
     configured_port: u16,
 }
 
-impl HubbleServer {
-    /// Opens the sockets. Without `tls`, there is only the Unix socket.
+impl ApiServer {
+    /// Opens the sockets. Without `tls`, there is no port.
     ///
     /// # Errors
     /// If a socket is in use.
     pub(crate) async fn bind(
-        config: &HubbleConfig,
+        config: &ServerConfig,
         tls: Option<TlsFiles>,
         node: NodeRef,
         (view, faults): (NodeView, FaultClient),
@@ -117,7 +121,7 @@ impl HubbleServer {
         ring: watch::Receiver<FlowRing>,
         connected: Arc<ConnectedSockets>,
     ) -> anyhow::Result<Self> {
-        let socket = NodeSocket::bind(&config.socket);
+        let socket = config.hubble.as_ref().map(|hubble| NodeSocket::bind(&hubble.socket)).transpose();
         let socket =
             socket.context("cannot serve Hubble's clients: change --hubble-socket, or use --hubble false")?;
         let port = match tls {
@@ -153,10 +157,17 @@ impl HubbleServer {
         let (local, remote) =
             (self.services(&stop, None), self.services(&stop, Some(administrator.as_str())));
         let traffic = self.traffic.run();
-        let (listener, _path_and_lock) = self.socket.into_listener();
-        let calls = local_clients(listener);
-        let local = server().add_routes(local);
-        let local = local.serve_with_incoming_shutdown(calls, stop.clone().cancelled_owned());
+        let (listener, _path_and_lock) = self.socket.map(NodeSocket::into_listener).unzip();
+        let local = async {
+            let Some(listener) = listener else {
+                stop.cancelled().await;
+                return Ok(());
+            };
+            server()
+                .add_routes(local)
+                .serve_with_incoming_shutdown(local_clients(listener), stop.cancelled())
+                .await
+        };
         let Some((listener, files)) = self.port else {
             return tokio::select! {
                 served = local => Ok(served?),
@@ -197,6 +208,11 @@ impl HubbleServer {
             Some(allowed) => check_user(allowed, "use this service", request),
             None => Ok(request),
         };
+        let has_hubble = self.socket.is_some();
+        let with_hubble = move |request: Request<()>| {
+            let off = "Hubble is off: set the chart value hubble.enabled=true, or start agents without --hubble false";
+            if has_hubble { Ok(request) } else { Err(Status::failed_precondition(off)) }
+        };
         let observer = ObserverService {
             node: Arc::clone(&self.node),
             ring: self.ring.clone(),
@@ -226,15 +242,18 @@ impl HubbleServer {
             stop.clone(),
         );
         let faults = FaultService(self.faults.clone());
+        let observer = ObserverServer::new(observer).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let peers = PeerServer::new(peers).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let traffic = TrafficServer::new(traffic).max_decoding_message_size(MAX_REQUEST_BYTES);
         let trace = TraceServer::new(trace).max_decoding_message_size(MAX_REQUEST_BYTES);
         let maps = MapsServer::new(maps).max_decoding_message_size(MAX_REQUEST_BYTES);
         let load = LoadServer::new(load).max_decoding_message_size(MAX_REQUEST_BYTES);
         let faults = FaultsServer::new(faults).max_decoding_message_size(MAX_REQUEST_BYTES);
         let mut routes = RoutesBuilder::default();
         routes
-            .add_service(ObserverServer::new(observer).max_decoding_message_size(MAX_REQUEST_BYTES))
-            .add_service(PeerServer::new(peers).max_decoding_message_size(MAX_REQUEST_BYTES))
-            .add_service(TrafficServer::new(traffic).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(InterceptedService::new(observer, with_hubble))
+            .add_service(InterceptedService::new(peers, with_hubble))
+            .add_service(InterceptedService::new(traffic, with_hubble))
             .add_service(InterceptedService::new(trace, check.clone()))
             .add_service(InterceptedService::new(maps, check.clone()))
             .add_service(InterceptedService::new(load, check.clone()))
@@ -263,7 +282,7 @@ async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
         bound => bound,
     };
     listener.with_context(|| {
-        format!("cannot listen at {address} for Hubble Relay: change --hubble-listen, or use --hubble false")
+        format!("cannot listen at {address} for the apiserver and Hubble Relay: change --hubble-listen")
     })
 }
 

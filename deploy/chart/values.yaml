@@ -63,8 +63,8 @@ enableIPv4Masquerade: true
 # Report traffic that policies deny, but forward it
 policyAuditMode: false
 hubble:
-  # Keep recent flows on each node, for `clusterctl observe` and the metrics `hubble_*`. Cilium's own Hubble Relay works, too: it
-  # connects to the service `hubble-peer`.
+  # Keep recent flows on each node, for `clusterctl observe`, `top` and `ui`, and the metrics `hubble_*`. `why`, `bpf` and drills work
+  # without it. Cilium's own Hubble Relay works, too: it connects to the service `hubble-peer`.
   enabled: true
   relay:
     # Serve the flows of all nodes to `hubble` and other clients: TCP port 4245 of the apiservers, and the service `hubble-relay`.

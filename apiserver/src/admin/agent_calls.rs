@@ -25,7 +25,7 @@ impl AdminContext {
         let called = timeout(AGENT_TIMEOUT, call(channel)).await;
         let silent = |reason: String| {
             Status::unavailable(format!(
-                "the agent of node {node} does not respond at port 4244{reason}; check that it runs, without --hubble false"
+                "the agent of node {node} does not respond at port 4244{reason}; check that it runs"
             ))
         };
         match called {

@@ -44,6 +44,29 @@ fn answering(user: &Playground) -> String {
 }
 
 #[test]
+fn only_flows_need_hubble() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let user = Playground::new();
+    let mut up = user.command(&["demo", "up", "--until-exit", &std::process::id().to_string()]);
+    let up = up.env("LANDBRIDGE_AGENT_HUBBLE", "false").output().unwrap();
+    assert!(up.status.success(), "{up:?}");
+    let drill = [&KILL[..], &["--dry-run"]].concat();
+    assert_eq!(user.run(&["connect", "a", "b"]).0, 0);
+    for command in
+        [&["why", "a/shop/web-1", "shop/cart:80"], &["bpf", "services", "list", "a/a1"][..], &drill]
+    {
+        wait_until(&format!("clusterctl {command:?} to succeed"), || {
+            let (code, text) = user.run(command);
+            (code == 0).then_some(()).ok_or(text)
+        });
+    }
+    let (code, text) = user.run(&["observe"]);
+    assert!(code != 0 && text.contains("hubble.enabled=true"), "{text}");
+}
+
+#[test]
 fn a_drill_measures_a_failover_and_always_ends_its_fault() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
