@@ -8,7 +8,7 @@ use std::{fs, path};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use landbridge_output::{escaped, print_line};
+use landbridge_output::{eprintln, escaped, print_line};
 use tokio::io::copy_bidirectional;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};

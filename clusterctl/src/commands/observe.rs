@@ -25,7 +25,7 @@ use landbridge_api::hubble::observer::get_flows_response::ResponseTypes;
 use landbridge_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
 use landbridge_api::hubble::relay::{NodeState, NodeStatusEvent};
 use landbridge_flows::{merged_flows, reason};
-use landbridge_output::{Mark, escaped};
+use landbridge_output::{Mark, eprintln, escaped};
 use prost::Message;
 use tokio::task::JoinSet;
 

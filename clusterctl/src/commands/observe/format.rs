@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use landbridge_api::hubble::DESCRIPTORS;
 use landbridge_api::hubble::flow::Flow;
 use landbridge_api::hubble::observer::GetFlowsResponse;
-use landbridge_output::{Mark, escaped, print_line, print_table};
+use landbridge_output::{Mark, eprintln, escaped, print_line, print_table};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::{Value, json};
