@@ -4,7 +4,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 const HUBBLE: [&str; 4] = ["flow", "observer", "peer", "relay"];
-/// The packages whose messages `clusterctl -o json` prints.
+/// `clusterctl -o json` prints the messages of these packages.
 const PRINTED: [&str; 8] = ["admin", "faults", "invites", "load", "maps", "policies", "trace", "traffic"];
 const OTHERS: [&str; 3] = ["certificates", "manifests", "node"];
 
@@ -20,10 +20,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let derive = "#[derive(serde::Serialize)] #[serde(rename_all = \"camelCase\")]";
     for name in PRINTED {
         builder = builder.type_attribute(format!(".landbridge.{name}"), derive);
-    }
-    builder = builder.boxed(".landbridge.node.v1.MonitorResponse.event.flow");
-    for message in ["Flow", "FlowEndpoint", "Policy"] {
-        builder = builder.message_attribute(format!("landbridge.node.v1.{message}"), derive);
     }
     builder.compile_fds(compiler.file_descriptor_set())?;
     println!("cargo::rerun-if-changed=proto");

@@ -17,6 +17,7 @@ use landbridge_kvstore_schema::{Keyspace, Node, Origin, RecordName};
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::cni::installation::CniDirs;
@@ -184,12 +185,12 @@ impl Agent {
             audited: config.policy_audit_mode.then_some(audited),
             maps: MapPressure::new(usage, config.map_sizes)?,
         };
-        let (reporter, reports) = Reporter::new(client.clone(), this_node, sources);
+        let (reporter, reports) = Reporter::new(client.clone(), this_node.clone(), sources);
         let metrics = NodeMetrics { cluster: config.cluster.clone(), view: view.clone(), reports };
         registry.register_collector(Box::new(metrics));
         let (readiness, checks_to_pass) = ReadinessChecks::new();
-        let (cluster, node) = (config.cluster, config.node);
-        let service = NodeService { cluster, node, endpoints, view: view.clone(), monitor: flows };
+        let (node, stop) = (Arc::new(this_node), CancellationToken::new());
+        let service = NodeService { node, endpoints, view: view.clone(), flows, stop };
         Ok(Self {
             client,
             store_events,

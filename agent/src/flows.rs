@@ -1,10 +1,11 @@
 //! Flows: the events of the datapath with their names resolved, for Hubble's clients, metrics and `clusterctl`.
 //!
 //! ```text
-//! BPF programs ─► monitor ─► flow ─► recorder ─┬─► metrics
-//!                                              └─► ring ─┬─► hubble        `hubble`, `clusterctl observe`
-//!                                                        ├─► traffic       `clusterctl top`, `ui`
-//!                                                        └─► recent_drops  `clusterctl why`
+//! BPF programs ─► monitor ─► flow ─┬─► recorder ─┬─► metrics
+//!                                  │             └─► ring ─┬─► hubble        `hubble`, `clusterctl observe`
+//!                                  │                       ├─► traffic       `clusterctl top`, `ui`
+//!                                  │                       └─► recent_drops  `clusterctl why`
+//!                                  └─► a ring of its own ────► hubble        `landbridge-agent monitor`
 //! ```
 //!
 //! One task writes the ring and never waits for a client. Each client has a position in the ring and no queue, so

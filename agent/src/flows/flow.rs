@@ -1,12 +1,12 @@
-//! One event of the datapath with its names resolved, as the monitor shows it.
+//! One event of the datapath with its names resolved.
 //!
 //! ```text
-//! events of the BPF programs ─► FlowResolver ─► Flow ─► adapters: monitor (text, JSON)
+//! events of the BPF programs ─► FlowResolver ─► Flow ─► hubble::message
 //!                                  ▲
 //!                               NodeView: names, policies, endpoints
 //! ```
 //!
-//! Numbers and words are those of Cilium's monitor and of Hubble, so that each adapter only copies fields.
+//! Numbers and words are those of Cilium's monitor and of Hubble, so that a message only copies fields.
 
 mod resolver;
 mod shared;
@@ -30,7 +30,7 @@ pub(crate) use resolver::FlowResolver;
 
 use self::socket_owners::SocketOwner;
 
-/// Observation points of arriving packets. They are reported only while a subscriber of the monitor wants them.
+/// Observation points of arriving packets. They are reported only while `landbridge-agent monitor --arrivals` runs.
 pub(crate) const ARRIVALS: [TracePoint; 5] = {
     use TracePoint::{FromEndpoint, FromHost, FromNetwork, FromOverlay, FromStack};
     [FromEndpoint, FromHost, FromNetwork, FromOverlay, FromStack]
@@ -126,20 +126,6 @@ pub(crate) enum Verdict {
     Translated,
 }
 
-impl Verdict {
-    pub(crate) const ALL: [Self; 4] = [Self::Forwarded, Self::Dropped, Self::Audit, Self::Translated];
-
-    /// Returns Hubble's name of the verdict.
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Forwarded => "FORWARDED",
-            Self::Dropped => "DROPPED",
-            Self::Audit => "AUDIT",
-            Self::Translated => "TRANSLATED",
-        }
-    }
-}
-
 /// Returns Hubble's name of an observation point.
 pub(crate) const fn trace_point_name(point: TracePoint) -> &'static str {
     match point {
@@ -227,6 +213,12 @@ impl Flow {
             FlowDetails::Packet(packet) => packet.kind,
             FlowDetails::Socket(_) => EventKind::Socket,
         }
+    }
+
+    /// Whether the flow is the trace of an arriving packet.
+    pub(crate) fn is_arrival(&self) -> bool {
+        let FlowDetails::Packet(packet) = &self.details else { return false };
+        packet.trace_point.is_some_and(|point| ARRIVALS.contains(&point))
     }
 
     /// Creates the flow of a packet event. `None` if the event has an unknown type.
@@ -333,13 +325,52 @@ impl FlowEndpoint {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::net::Ipv4Addr;
+
+    use landbridge_kvstore_schema::{ClusterName, NamespacedName};
 
     use super::*;
 
     const POD: Ipv4Addr = Ipv4Addr::new(10, 1, 1, 3);
     const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+
+    /// A flow from the pod `shop/web-1` of cluster `a` to an unknown address.
+    pub(crate) fn sample_flow(kind: EventKind) -> Flow {
+        let endpoint = |last, name| FlowEndpoint {
+            address: Ipv4Addr::new(10, 1, 1, last).into(),
+            port: 443,
+            identity: 65_800,
+            name,
+            labels: None,
+        };
+        let pod = Some(NamespacedName::new("shop", "web-1").unwrap());
+        let cluster = ClusterName::new("a").unwrap();
+        Flow {
+            time: SystemTime::UNIX_EPOCH,
+            verdict: if matches!(kind, EventKind::Drop | EventKind::Socket) {
+                Verdict::Dropped
+            } else {
+                Verdict::Forwarded
+            },
+            direction: Direction::Egress,
+            drop_reason: None,
+            source: Some(endpoint(3, Some(Arc::new(AddressName::Pod { cluster, pod })))),
+            destination: Some(endpoint(4, None)),
+            protocol: TCP,
+            details: FlowDetails::Packet(PacketDetails {
+                kind,
+                trace_point: None,
+                tcp_flags: 0b1_0010,
+                icmp_type: None,
+                opens: false,
+                is_reply: Some(false),
+                length: 60,
+                interface: 0,
+                policy: None,
+            }),
+        }
+    }
 
     fn flow(event: Event) -> Flow {
         let name = Arc::new(AddressName::Range("192.0.2.0/24".parse().unwrap()));

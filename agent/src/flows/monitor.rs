@@ -1,40 +1,32 @@
-//! Streams flows to subscribers: drops, policy verdicts, connections, and calls to services.
+//! Reads the events of the datapath: drops, policy verdicts, connections, and calls to services.
 //!
 //! ```text
-//! BPF programs ── ring buffer ──► Monitor ── FlowResolver ─┬─ filter ──► queue per subscriber ──► node API
-//!                                    │                     └─ FlowRecorder ──► Hubble's clients
+//! BPF programs ── ring buffer ──► Monitor ── FlowResolver ─┬─► FlowRecorder, if Hubble is on
+//!                                    │                     └─► LiveFlows, while `landbridge-agent monitor` runs
 //!                                    └── policy audit mode: counts packets that policies deny
 //! ```
 //!
-//! - Without Hubble and subscribers, the programs write no events and this task is idle.
-//! - The monitor never waits for a subscriber. If a queue or the ring buffer is full, events are lost and
-//!   counted, and the subscriber gets the count.
+//! - If nothing needs events, the programs write none.
+//! - The monitor never waits for a client. A client that is too slow gets the number of flows that it has missed.
 
 mod command;
-mod filter;
-mod wire;
 
-use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use landbridge_bpf_loader::{DatapathEvent, Events, LostEvents, MapError, Subscription};
 use landbridge_bpf_maps::EventKind;
 use landbridge_daemon::chain;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 pub use command::MonitorArgs;
-pub(crate) use filter::FlowFilter;
-pub(crate) use wire::response;
-
-#[cfg(test)]
-pub(crate) use filter::tests::flow as sample_flow;
 
 use crate::flows::flow::{Flow, FlowResolver, is_audited};
 use crate::flows::recorder::FlowRecorder;
+use crate::flows::ring::{FLOW_BYTES, FlowRing};
 
 /// How often the ring buffer is read. The programs do not wake the reader for a few events.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,41 +38,21 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const BATCH_LEN: usize = 4096;
 /// Batches per interval, so that a flood of events does not occupy the thread.
 const MAX_BATCHES: usize = 8;
-/// Flows that wait for a subscriber. Further ones are lost to it.
-const FLOW_QUEUE_LEN: usize = 4096;
-/// Subscriptions that wait for the monitor. When the queue is full, callers wait.
-const SUBSCRIPTION_QUEUE_LEN: usize = 8;
 
-/// One item of a subscriber's stream.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum FlowEvent {
-    Flow(Arc<Flow>),
-    /// Number of flows that are missing at this point.
-    Lost(u64),
-}
-
-/// Subscribes to flows. Cheap to clone.
+/// The flows for `landbridge-agent monitor`, with or without Hubble. They are kept only while a client follows them.
 #[derive(Clone, Debug)]
-pub(crate) struct MonitorClient {
-    subscriptions: mpsc::Sender<Subscriber>,
-}
-
-#[derive(Debug)]
-struct Subscriber {
-    filter: FlowFilter,
-    events: mpsc::Sender<FlowEvent>,
-    /// Flows lost since the last one in the queue.
-    lost: u64,
+pub(crate) struct LiveFlows {
+    without_arrivals: watch::Sender<FlowRing>,
+    with_arrivals: watch::Sender<FlowRing>,
 }
 
 pub(crate) struct Monitor {
     events: Events,
     resolver: FlowResolver,
-    subscriptions: mpsc::Receiver<Subscriber>,
-    subscribers: Vec<Subscriber>,
+    live: LiveFlows,
     /// `None` if Hubble is off.
     recorder: Option<FlowRecorder>,
-    /// In audit mode, policy verdicts are counted even without a subscriber.
+    /// In audit mode, policy verdicts are counted even without a client.
     policy_audit_mode: bool,
     /// Limit of events per CPU.
     events_per_second: NonZeroU32,
@@ -92,24 +64,50 @@ pub(crate) struct Monitor {
     is_failing: bool,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct EnabledEvents {
-    kinds: BTreeSet<EventKind>,
+    kinds: &'static [EventKind],
     /// Whether arriving packets are traced, too.
     arrivals: bool,
 }
 
-impl MonitorClient {
-    /// Subscribes to the flows that match `filter`, from now on. `None` if the agent is stopping.
-    pub(crate) async fn subscribe(&self, filter: FlowFilter) -> Option<mpsc::Receiver<FlowEvent>> {
-        let (events, queue) = mpsc::channel(FLOW_QUEUE_LEN);
-        self.subscriptions.send(Subscriber { filter, events, lost: 0 }).await.ok()?;
-        Some(queue)
+impl LiveFlows {
+    fn new() -> Self {
+        // Room for all flows of one interval.
+        let ring = || watch::Sender::new(FlowRing::new(MAX_BATCHES * BATCH_LEN * FLOW_BYTES));
+        Self { without_arrivals: ring(), with_arrivals: ring() }
+    }
+
+    /// Returns a ring that gets all flows until the receiver is dropped. `arrivals` adds traces of arriving packets.
+    pub(crate) fn follow(&self, arrivals: bool) -> watch::Receiver<FlowRing> {
+        if arrivals { &self.with_arrivals } else { &self.without_arrivals }.subscribe()
+    }
+
+    fn is_followed(&self) -> bool {
+        !self.without_arrivals.is_closed() || !self.with_arrivals.is_closed()
+    }
+
+    /// Adds flows and the number of lost events to the rings that have a client, and empties the others.
+    fn publish(&self, flows: &[Arc<Flow>], lost: u64) {
+        for (sender, has_arrivals) in [(&self.without_arrivals, false), (&self.with_arrivals, true)] {
+            let is_followed = !sender.is_closed();
+            sender.send_modify(|ring| {
+                if !is_followed {
+                    return ring.clear();
+                }
+                for flow in flows.iter().filter(|flow| has_arrivals || !flow.is_arrival()) {
+                    ring.push(Arc::clone(flow));
+                }
+                if lost > 0 {
+                    ring.push_lost(lost, SystemTime::now());
+                }
+            });
+        }
     }
 }
 
 impl Monitor {
-    /// Creates the monitor, a client, and the number of packets that audit mode forwarded although policies
+    /// Creates the monitor, its live flows, and the number of packets that audit mode forwarded although policies
     /// deny them.
     pub(crate) fn new(
         events: Events,
@@ -117,14 +115,13 @@ impl Monitor {
         recorder: Option<FlowRecorder>,
         policy_audit_mode: bool,
         events_per_second: NonZeroU32,
-    ) -> (Self, MonitorClient, watch::Receiver<u64>) {
-        let (sender, subscriptions) = mpsc::channel(SUBSCRIPTION_QUEUE_LEN);
+    ) -> (Self, LiveFlows, watch::Receiver<u64>) {
+        let live = LiveFlows::new();
         let (audited, count) = watch::channel(0);
         let monitor = Self {
             events,
             resolver,
-            subscriptions,
-            subscribers: Vec::new(),
+            live: live.clone(),
             recorder,
             policy_audit_mode,
             events_per_second,
@@ -133,22 +130,15 @@ impl Monitor {
             lost: LostEvents::default(),
             is_failing: false,
         };
-        (monitor, MonitorClient { subscriptions: sender }, count)
+        (monitor, live, count)
     }
 
-    /// Sends flows to subscribers. Never returns.
+    /// Reads events until the future is dropped.
     pub(crate) async fn run(mut self) -> ! {
         let mut ticks = interval(READ_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let is_needed = self.policy_audit_mode || self.recorder.is_some() || !self.subscribers.is_empty();
-            let is_active = is_needed || self.enabled.is_some();
-            tokio::select! {
-                biased;
-                Some(subscriber) = self.subscriptions.recv() => self.subscribers.push(subscriber),
-                _ = ticks.tick(), if is_active => {}
-                else => std::future::pending().await,
-            }
+            ticks.tick().await;
             let read = self.read_events().await;
             match &read {
                 Err(error) if !self.is_failing => {
@@ -162,8 +152,11 @@ impl Monitor {
     }
 
     async fn read_events(&mut self) -> Result<(), MapError> {
-        self.subscribers.retain(|subscriber| !subscriber.events.is_closed());
         self.enable_events()?;
+        if self.enabled.is_none() {
+            self.live.publish(&[], 0);
+            return Ok(());
+        }
         for _ in 0..MAX_BATCHES {
             let events: Vec<DatapathEvent> =
                 std::iter::from_fn(|| self.events.read()).take(BATCH_LEN).collect();
@@ -176,7 +169,7 @@ impl Monitor {
             if audited > 0 {
                 self.audited.send_modify(|count| *count += u64::try_from(audited).unwrap_or_default());
             }
-            if self.recorder.is_some() || !self.subscribers.is_empty() {
+            if self.needs_flows() {
                 let flows = self.resolver.resolve(&events).await.into_iter().map(Arc::new).collect();
                 self.publish(flows);
             }
@@ -187,97 +180,72 @@ impl Monitor {
         if let Some(recorder) = self.recorder.as_ref().filter(|_| lost > 0) {
             recorder.record_lost(lost);
         }
-        for subscriber in &mut self.subscribers {
-            subscriber.lost += lost;
-            subscriber.send_lost();
-        }
+        self.live.publish(&[], lost);
         Ok(())
     }
 
-    /// Makes the programs write exactly the events that someone needs, and renews the lease.
+    fn needs_flows(&self) -> bool {
+        self.recorder.is_some() || self.live.is_followed()
+    }
+
+    /// Makes the programs write only the events that are needed, and renews the lease.
     fn enable_events(&mut self) -> Result<(), MapError> {
-        let mut needed = EnabledEvents {
-            kinds: self.subscribers.iter().flat_map(|subscriber| subscriber.filter.kinds()).collect(),
-            arrivals: self.subscribers.iter().any(|subscriber| subscriber.filter.wants_arrivals()),
+        let kinds: &[EventKind] = match (self.needs_flows(), self.policy_audit_mode) {
+            (true, _) => &EventKind::ALL,
+            (false, true) => &[EventKind::PolicyVerdict],
+            (false, false) => &[],
         };
-        if self.recorder.is_some() {
-            needed.kinds.extend(EventKind::ALL);
-        }
-        if self.policy_audit_mode {
-            needed.kinds.insert(EventKind::PolicyVerdict);
-        }
+        let needed = EnabledEvents { kinds, arrivals: !self.live.with_arrivals.is_closed() };
         match &self.enabled {
             None if needed.kinds.is_empty() => return Ok(()),
             None => {
-                // Skip what the last subscriber left in the ring buffer.
+                // Skip what the last client left in the ring buffer.
                 while self.events.read().is_some() {}
                 self.lost = self.events.lost()?;
             }
             Some((enabled, at)) if *enabled == needed && at.elapsed() < RENEWAL_INTERVAL => return Ok(()),
             Some(_) => {}
         }
-        let kinds: Vec<EventKind> = needed.kinds.iter().copied().collect();
         let lease = if kinds.is_empty() { Duration::ZERO } else { LEASE };
         let arrivals = needed.arrivals;
-        self.events.listen(&Subscription {
-            kinds: &kinds,
-            arrivals,
-            per_second: self.events_per_second,
-            lease,
-        })?;
+        self.events.listen(&Subscription { kinds, arrivals, per_second: self.events_per_second, lease })?;
         self.enabled = (!kinds.is_empty()).then(|| (needed, Instant::now()));
         Ok(())
     }
 
     fn publish(&mut self, flows: Vec<Arc<Flow>>) {
-        for flow in &flows {
-            for subscriber in self.subscribers.iter_mut().filter(|subscriber| subscriber.filter.matches(flow))
-            {
-                subscriber.send_lost();
-                subscriber.send(Arc::clone(flow));
-            }
-        }
+        self.live.publish(&flows, 0);
         if let Some(recorder) = &mut self.recorder {
-            // Arrivals are reported only while a subscriber wants them.
-            recorder.record(flows.into_iter().filter(|flow| !filter::is_arrival(flow)).collect());
-        }
-    }
-}
-
-impl Subscriber {
-    /// Queues a flow, or counts it as lost if the queue is full.
-    fn send(&mut self, flow: Arc<Flow>) {
-        if self.events.try_send(FlowEvent::Flow(flow)).is_err() {
-            self.lost += 1;
-        }
-    }
-
-    /// Queues the number of lost flows as soon as there is room.
-    fn send_lost(&mut self) {
-        if self.lost > 0 && self.events.try_send(FlowEvent::Lost(self.lost)).is_ok() {
-            self.lost = 0;
+            recorder.record(flows.into_iter().filter(|flow| !flow.is_arrival()).collect());
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use landbridge_bpf_maps::TracePoint;
+
     use super::*;
+    use crate::flows::flow::FlowDetails;
+    use crate::flows::flow::tests::sample_flow;
 
     #[test]
-    fn a_slow_subscriber_gets_the_number_of_lost_flows() {
-        let (events, mut queue) = mpsc::channel(2);
-        let mut subscriber = Subscriber { filter: FlowFilter::default(), events, lost: 0 };
-        let flow = Arc::new(filter::tests::flow(EventKind::Drop));
-        let event = || FlowEvent::Flow(Arc::clone(&flow));
-        let mut next = || queue.try_recv().unwrap();
-        for _ in 0..5 {
-            subscriber.send(Arc::clone(&flow));
-        }
-        subscriber.send_lost();
-        assert_eq!((next(), next()), (event(), event()));
-        subscriber.send_lost();
-        subscriber.send(Arc::clone(&flow));
-        assert_eq!((next(), next(), subscriber.lost), (FlowEvent::Lost(3), event(), 0));
+    fn flows_are_kept_only_for_clients_that_want_them() {
+        let flows = [TracePoint::ToStack, TracePoint::FromEndpoint].map(|point| {
+            let mut flow = sample_flow(EventKind::Trace);
+            if let FlowDetails::Packet(packet) = &mut flow.details {
+                packet.trace_point = Some(point);
+            }
+            Arc::new(flow)
+        });
+        let live = LiveFlows::new();
+        live.publish(&flows, 0);
+        let (plain, all) = (live.follow(false), live.follow(true));
+        live.publish(&flows, 0);
+        assert_eq!((plain.borrow().len(), all.borrow().len()), (1, 2));
+
+        drop(all);
+        live.publish(&flows, 7);
+        assert_eq!((plain.borrow().len(), live.follow(true).borrow().len()), (3, 0));
     }
 }

@@ -156,7 +156,7 @@ mod tests {
     use landbridge_daemon::metrics::{encoding, registry};
 
     use super::*;
-    use crate::flows::monitor::sample_flow;
+    use crate::flows::flow::tests::sample_flow;
 
     #[test]
     fn metrics_have_the_names_and_labels_of_hubble() {

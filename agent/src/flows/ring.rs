@@ -108,6 +108,13 @@ impl FlowRing {
         self.append(Entry::Lost(Arc::new(LostEvents { time, count })));
     }
 
+    /// Removes all entries. Positions continue.
+    pub(crate) fn clear(&mut self) {
+        (self.first, self.bytes) = (self.end(), 0);
+        self.entries.clear();
+        self.namespaces.clear();
+    }
+
     /// Returns the first entries between these positions.
     pub(crate) fn read(&self, positions: Range<u64>) -> Chunk {
         let end = positions.end.min(self.end());
@@ -236,7 +243,7 @@ mod tests {
     use landbridge_bpf_maps::EventKind;
 
     use super::*;
-    use crate::flows::monitor::sample_flow;
+    use crate::flows::flow::tests::sample_flow;
 
     fn flow(seconds: u64) -> Arc<Flow> {
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);

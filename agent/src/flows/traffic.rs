@@ -292,8 +292,8 @@ mod tests {
     use landbridge_bpf_maps::{EventKind, TracePoint};
 
     use super::*;
+    use crate::flows::flow::tests::sample_flow;
     use crate::flows::flow::{Flow, FlowDetails};
-    use crate::flows::monitor::sample_flow;
 
     /// A packet that opens a connection.
     fn connection(time: SystemTime) -> Arc<Flow> {

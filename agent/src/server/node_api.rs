@@ -2,16 +2,18 @@
 
 mod socket;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::stream::Map;
+use landbridge_agent_mesh::NodeRef;
+use landbridge_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
 use landbridge_api::node;
 use landbridge_api::node::node_server::{Node, NodeServer};
 use landbridge_daemon::chain;
-use landbridge_kvstore_schema::{ClusterName, NamespacedName, ObjectName};
+use landbridge_kvstore_schema::NamespacedName;
 use tokio::time::timeout;
-use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
+use tokio_stream::wrappers::UnixListenerStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
@@ -21,7 +23,8 @@ pub(crate) use socket::NodeSocket;
 use crate::datapath::endpoints::record::{Activation, Attachment};
 use crate::datapath::endpoints::{AllocateError, EndpointClient, EndpointError};
 use crate::datapath::view::{EndpointStatus, NodeView};
-use crate::flows::monitor::{self, FlowEvent, FlowFilter, MonitorClient};
+use crate::flows::hubble::observer::{Responses, flows};
+use crate::flows::monitor::LiveFlows;
 use crate::host::netlink::Mac;
 use crate::store::feeds::PREFIXES;
 
@@ -35,11 +38,12 @@ const IDENTITY_ADVICE: &str =
 const MAPS_ADVICE: &str = "check the agent's log for warnings about maps";
 
 pub(crate) struct NodeService {
-    pub(crate) cluster: ClusterName,
-    pub(crate) node: ObjectName,
+    pub(crate) node: Arc<NodeRef>,
     pub(crate) endpoints: EndpointClient,
     pub(crate) view: NodeView,
-    pub(crate) monitor: MonitorClient,
+    pub(crate) flows: LiveFlows,
+    /// Ends the streams of flows, so that the server can stop.
+    pub(crate) stop: CancellationToken,
 }
 
 impl NodeService {
@@ -51,8 +55,15 @@ impl NodeService {
     ) -> Result<(), tonic::transport::Error> {
         let (listener, _path_and_lock) = socket.into_listener();
         let calls = UnixListenerStream::new(listener);
-        let server = Server::builder().add_service(NodeServer::new(self));
-        server.serve_with_incoming_shutdown(calls, stop.cancelled_owned()).await
+        let streams = self.stop.clone();
+        let stopped = async move {
+            stop.cancelled().await;
+            streams.cancel();
+        };
+        Server::builder()
+            .add_service(NodeServer::new(self))
+            .serve_with_incoming_shutdown(calls, stopped)
+            .await
     }
 
     /// Returns the error of a call that waited too long. `advice` applies if the store has been read.
@@ -68,23 +79,18 @@ impl NodeService {
     }
 }
 
-/// Flow events, converted to responses.
-type MonitorStream = Map<ReceiverStream<FlowEvent>, fn(FlowEvent) -> Result<node::MonitorResponse, Status>>;
-
 #[tonic::async_trait]
 impl Node for NodeService {
-    type MonitorStream = MonitorStream;
+    type MonitorStream = Responses<GetFlowsResponse>;
 
     async fn monitor(
         &self,
         request: Request<node::MonitorRequest>,
     ) -> Result<Response<Self::MonitorStream>, Status> {
-        let filter = FlowFilter::parse(request.get_ref()).map_err(Status::invalid_argument)?;
-        let events = self.monitor.subscribe(filter).await;
-        let events = events
-            .ok_or_else(|| Status::unavailable("the agent is stopping: try again when it has started"))?;
-        let response: fn(FlowEvent) -> _ = |event| Ok(monitor::response(event));
-        Ok(Response::new(ReceiverStream::new(events).map(response)))
+        let node::MonitorRequest { whitelist, blacklist, arrivals } = request.into_inner();
+        let request = GetFlowsRequest { follow: true, whitelist, blacklist, ..GetFlowsRequest::default() };
+        let flows = flows(&self.node, &self.view, self.flows.follow(arrivals), request, arrivals).await?;
+        Ok(Response::new(Box::pin(flows.take_until(self.stop.clone().cancelled_owned()))))
     }
 
     async fn allocate_endpoint(
@@ -171,8 +177,8 @@ impl Node for NodeService {
             }),
         });
         Ok(Response::new(node::GetStatusResponse {
-            cluster: self.cluster.to_string(),
-            node: self.node.to_string(),
+            cluster: self.node.cluster.to_string(),
+            node: self.node.node.to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             endpoints: endpoints.collect(),
         }))

@@ -1,6 +1,6 @@
 //! The output of `landbridge-agent monitor`.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::process::Stdio;
 
 use landbridge_kvstore_schema::{Policy, PolicyPeer, PolicyRule, Selector};
@@ -32,7 +32,7 @@ pub(crate) fn event<T>(
         // The last line may be incomplete.
         let complete = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
         let read = |line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
-        complete.map(read).find(|event| wanted(event))
+        complete.map(read).map(|mut line: Value| line["flow"].take()).find(|flow| wanted(flow))
     })
 }
 
@@ -42,7 +42,7 @@ fn verdicts_name_the_policies_that_decided() {
         return;
     }
     let world = World::start("decided");
-    let mut agent = world.start_agent("a1");
+    let mut agent = world.start_agent_with("a1", &["--hubble", "false"]);
     world.add_pod(&agent, "a1p1");
     let neighbour = world.add_pod(&agent, "a1p2");
     until_reached(&world, "a1p1", neighbour);
@@ -54,21 +54,26 @@ fn verdicts_name_the_policies_that_decided() {
     wait_until("the policy to be enforced", || !reaches());
     let drops = monitor(&agent, "drops", &["--type", "drop"]);
     let flow = event(&drops, |_| true, || assert!(!reaches()));
-    let decided = |flow: &Value| (flow["policies"].clone(), flow["policyMatchType"].clone());
-    let of = |name: &str| serde_json::json!([{"kind": "CiliumNetworkPolicy", "namespace": "shop", "name": name, "rule": 1}]);
-    assert_eq!(decided(&flow), (of("deny-all"), "none".into()), "{flow}");
+    // Hubble's numbers: none for no match, 1 for L3 only, 4 for all.
+    let decided = |flow: &Value, field: &str| (flow[field].clone(), flow["policy_match_type"].as_u64());
+    let of =
+        |name: &str| serde_json::json!([{"kind": "CiliumNetworkPolicy", "namespace": "shop", "name": name}]);
+    assert_eq!(decided(&flow, "ingress_denied_by"), (of("deny-all"), None), "{flow}");
 
     let rule =
         PolicyRule { peers: Some(vec![PolicyPeer::Pods(Selector::default())]), ..PolicyRule::default() };
     let verdicts = monitor(&agent, "verdicts", &["--type", "policy-verdict", "--verdict", "forwarded"]);
     put_policy(&world, "allow-pods", &policy(vec![rule]));
     let flow = event(&verdicts, |_| true, reaches);
-    assert_eq!(decided(&flow), (of("allow-pods"), "L3-Only".into()), "{flow}");
+    assert_eq!(decided(&flow, "ingress_allowed_by"), (of("allow-pods"), Some(1)), "{flow}");
 
     put_policy(&world, "denylist", &policy(vec![PolicyRule { deny: true, ..PolicyRule::default() }]));
-    let is_denied = |flow: &Value| flow["dropReasonName"] == "Policy denied by denylist";
+    let is_denied = |flow: &Value| flow["drop_reason_desc"] == "POLICY_DENY";
     let flow = event(&drops, is_denied, reaches);
-    assert_eq!(decided(&flow), (of("denylist"), "all".into()), "{flow}");
+    assert_eq!(decided(&flow, "ingress_denied_by"), (of("denylist"), Some(4)), "{flow}");
+
+    let arrivals = monitor(&agent, "arrivals", &["--arrivals", "--type", "trace:from-endpoint"]);
+    assert_eq!(event(&arrivals, |_| true, reaches)["trace_observation_point"], "FROM_ENDPOINT");
 
     agent.process.kill().unwrap();
     wait_until("the monitor to report the end of the agent", || {
@@ -94,26 +99,23 @@ fn service_calls_have_client_service_and_backend() {
         command.stderr(Stdio::null()).status().unwrap().success()
     };
     let calls = monitor(&agent, "calls", &["--type", "trace-sock"]);
-    for (host, name) in [("a1p1", "pod"), ("a1", "node")] {
-        let flow = event(&calls, |flow| flow["source"][name] == host, || call(host));
-        let socket = |endpoint: &Value| (endpoint["address"].clone(), endpoint["port"].clone());
-        let expected = |address: IpAddr, port: u16| (address.to_string().into(), port.into());
-        assert_eq!(socket(&flow["service"]), expected(service.ip(), service.port()), "{flow}");
-        assert_eq!(socket(&flow["destination"]), expected(backend.into(), PORT), "{flow}");
-        assert_eq!(
-            (&flow["service"]["service"], &flow["destination"]["pod"]),
-            (&"names".into(), &"a1p2".into())
-        );
-        assert_eq!(
-            (&flow["verdict"], &flow["observationPoint"]),
-            (&"TRANSLATED".into(), &"post-xlate-fwd".into())
-        );
-        assert!(flow["socketCookie"].as_u64() > Some(0) && flow["cgroupId"].as_u64() > Some(0), "{flow}");
+    for host in ["a1p1", "a1"] {
+        let is_caller = |source: &Value| match host {
+            "a1" => source["labels"][0] == "reserved:host",
+            pod => source["pod_name"] == pod,
+        };
+        let flow = event(&calls, |flow| is_caller(&flow["source"]), || call(host));
+        let called = (&flow["IP"]["destination"], &flow["l4"]["TCP"]["destination_port"]);
+        assert_eq!(called, (&backend.to_string().into(), &PORT.into()), "{flow}");
+        let names = (&flow["destination_service"]["name"], &flow["destination"]["pod_name"]);
+        assert_eq!(names, (&"names".into(), &"a1p2".into()));
+        let result = (&flow["verdict"], &flow["sock_xlate_point"]);
+        assert_eq!(result, (&"TRANSLATED".into(), &"SOCK_XLATE_POINT_POST_DIRECTION_FWD".into()));
+        // JSON has numbers of 64 bits as text, and leaves out 0.
+        assert!(flow["socket_cookie"].is_string() && flow["cgroup_id"].is_string(), "{flow}");
     }
     publish(&world, &[]);
     let flow = event(&calls, |flow| flow["verdict"] == "DROPPED", || call("a1p1"));
-    assert_eq!(
-        (&flow["dropReasonName"], &flow["destination"]),
-        (&"Service backend not found".into(), &Value::Null)
-    );
+    let failed = (&flow["drop_reason_desc"], &flow["IP"]["destination"]);
+    assert_eq!(failed, (&"SERVICE_BACKEND_NOT_FOUND".into(), &service.ip().to_string().into()));
 }

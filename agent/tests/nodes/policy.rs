@@ -37,12 +37,14 @@ fn audit_mode_forwards_and_reports_denied_packets() {
     let drops = monitor(&agent, "drops", &["--type", "drop", "--pod", "shop/a1p1"]);
     let flow = event(&drops, |_| true, || assert!(!client.reaches(neighbour.into()).unwrap()));
     assert_eq!(
-        (&flow["verdict"], &flow["dropReasonName"]),
-        (&"DROPPED".into(), &"Policy denied".into()),
+        (&flow["verdict"], &flow["drop_reason_desc"]),
+        (&"DROPPED".into(), &"POLICY_DENIED".into()),
         "{flow}"
     );
-    let names = [&flow["source"], &flow["destination"]].map(|endpoint| {
-        ["cluster", "namespace", "pod", "address"].map(|name| endpoint[name].as_str().unwrap().to_owned())
+    let names = ["source", "destination"].map(|side| {
+        let [cluster, namespace, pod] =
+            ["cluster_name", "namespace", "pod_name"].map(|name| &flow[side][name]);
+        [cluster, namespace, pod, &flow["IP"][side]].map(|name| name.as_str().unwrap())
     });
     assert_eq!(names, [["a", "shop", "a1p1", "10.1.1.3"], ["a", "shop", "a1p2", "10.1.1.4"]]);
     drop((drops, agent));
@@ -56,10 +58,10 @@ fn audit_mode_forwards_and_reports_denied_packets() {
     });
     let audited = monitor(&agent, "audited", &["--verdict", "audit"]);
     let flow = event(&audited, |_| true, || until_reached(&world, "a1p1", neighbour));
-    assert_eq!((&flow["type"], &flow["verdict"]), (&"policy-verdict".into(), &"AUDIT".into()), "{flow}");
+    assert_eq!((&flow["event_type"]["type"], &flow["verdict"]), (&5.into(), &"AUDIT".into()), "{flow}");
     assert_eq!(
-        (&flow["direction"], &flow["destination"]["pod"]),
-        (&"ingress".into(), &"a1p2".into()),
+        (&flow["traffic_direction"], &flow["destination"]["pod_name"]),
+        (&"INGRESS".into(), &"a1p2".into()),
         "{flow}"
     );
 }

@@ -1,13 +1,22 @@
-//! For clients of flows: the apiserver's relay, and `clusterctl`.
+//! For clients of flows: the apiserver's relay, `clusterctl`, and `landbridge-agent monitor`.
 //!
-//! [`merged_flows()`] reads the flows of several servers, and [`merged_traffic()`] their traffic.
+//! ```text
+//! flags ─► Filters ─► merged_flows ─► FlowText, FlowJson
+//!                     merged_traffic ─► TrafficTotals
+//! ```
 
+mod filters;
+mod json;
 mod merged_flows;
 mod merged_traffic;
+mod text;
 mod traffic_totals;
 
+pub use filters::Filters;
+pub use json::FlowJson;
 pub use merged_flows::{FlowServer, FlowServers, MAX_NEWEST, ResponseCheck, merged_flows, reason};
 pub use merged_traffic::merged_traffic;
+pub use text::{FlowText, loss_reason};
 pub use traffic_totals::{TrafficTotals, latency_bound};
 
 /// Key of metadata. A client that reads several clusters sends it to each relay, which then leaves out connected clusters.

@@ -5,9 +5,7 @@
 //!                              └─► flow relay of cluster b ─┴─► flows in the order of their time ─► format
 //! ```
 
-mod filters;
 mod format;
-mod text;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -24,13 +22,11 @@ use landbridge_api::hubble::flow::LostEvent;
 use landbridge_api::hubble::observer::get_flows_response::ResponseTypes;
 use landbridge_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
 use landbridge_api::hubble::relay::{NodeState, NodeStatusEvent};
-use landbridge_flows::{merged_flows, reason};
+use landbridge_flows::{Filters, loss_reason, merged_flows, reason};
 use landbridge_output::{Mark, eprintln, escaped};
 use prost::Message;
 use tokio::task::JoinSet;
 
-use self::filters::Filters;
-pub(crate) use self::format::FlowJson;
 use self::format::{Format, Printer};
 use crate::client::admin::{Cluster, relay_metadata};
 use crate::client::contexts::Contexts;
@@ -124,7 +120,7 @@ impl Observe {
             let servers: Vec<_> = clusters.iter().map(Cluster::flow_server).collect();
             let flows = merged_flows(Arc::new(move || servers.clone()), self.request(), metadata);
             let mut flows = pin!(flows);
-            let mut printer = Printer::new(self.output, self.print_node_name)?;
+            let mut printer = Printer::new(self.output, self.print_node_name);
             let mut failed = BTreeSet::new();
             while let Some(response) = flows.next().await {
                 let response = response.map_err(|status| anyhow!("{}", reason(&status)))?;
@@ -206,7 +202,7 @@ fn print(printer: &mut Printer, response: &GetFlowsResponse) -> anyhow::Result<(
         Some(ResponseTypes::LostEvents(lost)) => {
             let lost = LostEvent::decode(&lost[..]).map_err(|_| malformed())?;
             let node = escaped(&response.node_name);
-            eprintln!("{} flows of node {node} are lost: {}", lost.num_events_lost, text::loss(&lost));
+            eprintln!("{} flows of node {node} are lost: {}", lost.num_events_lost, loss_reason(&lost));
             Ok(())
         }
         Some(ResponseTypes::NodeStatus(_)) | None => Ok(()),

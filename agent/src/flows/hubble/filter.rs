@@ -69,15 +69,16 @@ impl InvalidFilter {
 }
 
 impl Filters {
-    /// Parses encoded filters. `node` is this node.
+    /// Parses encoded filters. `node` is this node. `has_arrivals`: the flows include traces of arriving packets.
     ///
     /// # Errors
-    /// [`InvalidFilter`].
+    /// If a filter is malformed or unknown, or asks for something that no flow has, or if there are too many.
     pub(super) fn parse(
         whitelist: &[Vec<u8>],
         blacklist: &[Vec<u8>],
         node: &NodeRef,
         node_labels: &Labels,
+        has_arrivals: bool,
     ) -> Result<Self, InvalidFilter> {
         let values = whitelist.iter().chain(blacklist).map(|encoded| fields::check(encoded));
         if values.sum::<Result<usize, _>>()? > MAX_VALUES || whitelist.len() + blacklist.len() > MAX_FILTERS {
@@ -86,8 +87,11 @@ impl Filters {
         let parse = |encoded: &Vec<u8>, is_wanted: bool| {
             let filter = FlowFilter::decode(&encoded[..]).map_err(|_| InvalidFilter::Malformed)?;
             // Clients also ask for such types among others, or exclude them. That has the expected result.
-            let missing =
-                filter.event_type.iter().map(|wanted| missing_type(*wanted)).collect::<Option<Vec<_>>>();
+            let missing = filter
+                .event_type
+                .iter()
+                .map(|wanted| missing_type(*wanted, has_arrivals))
+                .collect::<Option<Vec<_>>>();
             if let Some([missing, ..]) = missing.as_deref().filter(|_| is_wanted) {
                 return Err(InvalidFilter::Unsupported(missing));
             }
@@ -180,10 +184,10 @@ fn is_reply(flow: &Flow) -> Option<bool> {
 }
 
 /// Describes a type of events that the ring never has. `None` for all others.
-fn missing_type(wanted: EventTypeFilter) -> Option<&'static str> {
+fn missing_type(wanted: EventTypeFilter, has_arrivals: bool) -> Option<&'static str> {
     let is_arrival = |point: TracePoint| wanted.match_sub_type && point as i32 == wanted.sub_type;
     match EventKind::ALL.into_iter().find(|kind| *kind as i32 == wanted.r#type) {
-        Some(EventKind::Trace) if ARRIVALS.into_iter().any(is_arrival) => {
+        Some(EventKind::Trace) if !has_arrivals && ARRIVALS.into_iter().any(is_arrival) => {
             Some("traces of arriving packets (`landbridge-agent monitor --arrivals` shows them)")
         }
         None if wanted.r#type != 0 => Some("other types than drop, trace, policy-verdict and trace-sock"),

@@ -36,7 +36,7 @@ pub(crate) struct ObserverService {
     pub(crate) clients: ClientLimit,
 }
 
-type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Observer for ObserverService {
@@ -49,23 +49,11 @@ impl Observer for ObserverService {
         request: Request<GetFlowsRequest>,
     ) -> Result<Response<Self::GetFlowsStream>, Status> {
         let client = self.clients.admit()?;
-        let GetFlowsRequest { whitelist, blacklist, .. } = request.get_ref();
-        // Other requests do not wait for the reconciler.
-        let node_labels = if whitelist.iter().chain(blacklist).any(|filter| needs_node_labels(filter)) {
-            self.view.node_labels().await.map_err(|error| Status::unavailable(error.to_string()))?
-        } else {
-            Labels::default()
-        };
-        let selection = selection(request.get_ref(), &self.node, &node_labels)?;
-        let reader = FlowReader::new(self.ring.clone(), selection).await;
-        let mask = request.into_inner().field_mask.unwrap_or_default();
-        let (mask, node) = (FieldMask::new(&mask.paths), Arc::clone(&self.node));
-        let mut interfaces = InterfaceNames::default();
-        let items = stream::unfold((reader, client), |(mut reader, client)| async {
-            Some((reader.next().await?, (reader, client)))
-        });
-        let responses = items.map(move |item| Ok(response(item, &mask, &node, &mut interfaces)));
-        Ok(Response::new(Box::pin(responses)))
+        let flows = flows(&self.node, &self.view, self.ring.clone(), request.into_inner(), false).await?;
+        // The client counts until its stream is dropped.
+        Ok(Response::new(Box::pin(flows.inspect(move |_| {
+            let _client = &client;
+        }))))
     }
 
     async fn get_agent_events(
@@ -115,8 +103,35 @@ impl Observer for ObserverService {
     }
 }
 
-fn selection(request: &GetFlowsRequest, node: &NodeRef, node_labels: &Labels) -> Result<Selection, Status> {
-    let GetFlowsRequest { number, follow, first, since, until, whitelist, blacklist, .. } = request;
+/// Streams the flows of `ring` that a request selects. `has_arrivals`: the ring has traces of arriving packets.
+///
+/// # Errors
+/// If the request is invalid, or the agent is stopping.
+pub(crate) async fn flows(
+    node: &Arc<NodeRef>,
+    view: &NodeView,
+    ring: watch::Receiver<FlowRing>,
+    request: GetFlowsRequest,
+    has_arrivals: bool,
+) -> Result<Responses<GetFlowsResponse>, Status> {
+    let GetFlowsRequest { whitelist, blacklist, .. } = &request;
+    // Other requests do not wait for the reconciler.
+    let node_labels = if whitelist.iter().chain(blacklist).any(|filter| needs_node_labels(filter)) {
+        view.node_labels().await.map_err(|error| Status::unavailable(error.to_string()))?
+    } else {
+        Labels::default()
+    };
+    let filters = Filters::parse(whitelist, blacklist, node, &node_labels, has_arrivals);
+    let filters = filters.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let reader = FlowReader::new(ring, selection(&request, filters)?).await;
+    let (mask, node) = (FieldMask::new(&request.field_mask.unwrap_or_default().paths), Arc::clone(node));
+    let mut interfaces = InterfaceNames::default();
+    let items = stream::unfold(reader, |mut reader| async { Some((reader.next().await?, reader)) });
+    Ok(Box::pin(items.map(move |item| Ok(response(item, &mask, &node, &mut interfaces)))))
+}
+
+fn selection(request: &GetFlowsRequest, filters: Filters) -> Result<Selection, Status> {
+    let GetFlowsRequest { number, follow, first, since, until, .. } = request;
     if *follow && *first {
         return Err(Status::invalid_argument("first and follow exclude each other: remove one"));
     }
@@ -127,9 +142,8 @@ fn selection(request: &GetFlowsRequest, node: &NodeRef, node_labels: &Labels) ->
         let time = time.map(SystemTime::try_from).transpose();
         time.map_err(|error| Status::invalid_argument(format!("invalid time: {error}")))
     };
-    let filters = Filters::parse(whitelist, blacklist, node, node_labels);
     Ok(Selection {
-        filters: filters.map_err(|error| Status::invalid_argument(error.to_string()))?,
+        filters,
         since: time(since)?,
         until: time(until)?,
         amount: match number {

@@ -1,21 +1,12 @@
 //! Prints flows in the formats of `hubble observe`.
 
-use std::time::SystemTime;
-
-use anyhow::Context as _;
 use clap::ValueEnum;
-use landbridge_api::hubble::DESCRIPTORS;
 use landbridge_api::hubble::flow::Flow;
 use landbridge_api::hubble::observer::GetFlowsResponse;
+use landbridge_flows::{FlowJson, FlowText};
 use landbridge_output::{Mark, eprintln, escaped, print_line, print_table};
 use prost::Message;
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions};
-use serde_json::{Value, json};
 
-use super::text::FlowText;
-
-/// The year 10000, in seconds since 1970.
-const MAX_SECONDS: i64 = 253_402_300_800;
 const HEADER: [&str; 8] =
     ["TIMESTAMP", "SOURCE", "DESTINATION", "TYPE", "VERDICT", "SUMMARY", "POLICY", "NODE"];
 
@@ -42,8 +33,8 @@ pub(super) struct Printer {
 }
 
 impl Printer {
-    pub(super) fn new(format: Format, shows_node: bool) -> anyhow::Result<Self> {
-        Ok(Self { format, shows_node, json: FlowJson::new()?, rows: Vec::new() })
+    pub(super) fn new(format: Format, shows_node: bool) -> Self {
+        Self { format, shows_node, json: FlowJson::default(), rows: Vec::new() }
     }
 
     /// Prints an encoded flow. `response` is its envelope.
@@ -59,18 +50,12 @@ impl Printer {
             report_malformed(response);
             return Ok(());
         };
-        let time = humantime::format_rfc3339_millis(time(response)).to_string();
-        let FlowText { source, destination, is_reply, event, verdict, summary, policy } =
-            FlowText::new(&flow);
-        let node = &response.node_name;
+        let (text, node) = (FlowText::new(&flow), response.node_name.as_str());
         if self.format == Format::Compact {
-            let node = if self.shows_node { format!(" [{node}]") } else { String::new() };
-            let arrow = if is_reply { "<-" } else { "->" };
-            let policy = if policy.is_empty() { policy } else { format!(", {policy}") };
-            let line =
-                format!("{time}{node}: {source} {arrow} {destination} {event} {verdict} ({summary}){policy}");
-            return print_line(escaped(&line));
+            return print_line(escaped(&text.line(response, self.shows_node)));
         }
+        let FlowText { source, destination, event, verdict, summary, policy, .. } = text;
+        let time = FlowText::time(response);
         let row =
             [time.as_str(), &source, &destination, &event, verdict, &summary, &policy, node].map(escaped);
         if self.format == Format::Table {
@@ -87,36 +72,9 @@ impl Printer {
     }
 }
 
-/// Writes flows as `hubble observe -o json` does.
-pub(crate) struct FlowJson(MessageDescriptor);
-
-impl FlowJson {
-    pub(crate) fn new() -> anyhow::Result<Self> {
-        let messages =
-            DescriptorPool::decode(DESCRIPTORS).context("the definitions of Hubble are invalid")?;
-        Ok(Self(messages.get_message_by_name("flow.Flow").context("Hubble has no flows")?))
-    }
-
-    /// Converts an encoded flow. `response` is its envelope. `None` if it is malformed.
-    pub(crate) fn encode(&self, response: &GetFlowsResponse, encoded: &[u8]) -> Option<Value> {
-        // Hubble keeps the names of fields, such as `node_name`.
-        let options = SerializeOptions::new().use_proto_field_name(true);
-        let flow = DynamicMessage::decode(self.0.clone(), encoded).ok()?;
-        let flow = flow.serialize_with_options(serde_json::value::Serializer, &options).ok()?;
-        let time = humantime::format_rfc3339_nanos(time(response)).to_string();
-        Some(json!({ "flow": flow, "node_name": response.node_name, "time": time }))
-    }
-}
-
 /// One bad flow does not hide the others.
 fn report_malformed(response: &GetFlowsResponse) {
     eprintln!("{} node {} has sent a malformed flow", Mark::Bad, escaped(&response.node_name));
-}
-
-/// Returns the time of a flow. Later years than 9999 cannot be printed.
-fn time(response: &GetFlowsResponse) -> SystemTime {
-    let time = response.time.filter(|time| (0..MAX_SECONDS).contains(&time.seconds));
-    time.and_then(|time| SystemTime::try_from(time).ok()).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
 #[cfg(test)]
@@ -132,7 +90,7 @@ mod tests {
             let response = GetFlowsResponse { time, ..GetFlowsResponse::default() };
             let flow = Flow { summary: "\u{1b}[2J".to_owned(), time, ..Flow::default() };
             for format in Format::value_variants() {
-                let mut printer = Printer::new(*format, true).unwrap();
+                let mut printer = Printer::new(*format, true);
                 printer.print(&response, &flow.encode_to_vec()).unwrap();
                 printer.print(&response, b"garbage").unwrap();
             }

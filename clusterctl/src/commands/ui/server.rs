@@ -22,7 +22,7 @@ use hyper_util::rt::TokioIo;
 use landbridge_api::hubble::observer::GetFlowsResponse;
 use landbridge_api::hubble::observer::get_flows_response::ResponseTypes;
 use landbridge_api::traffic::WatchRequest;
-use landbridge_flows::{merged_flows, merged_traffic, reason};
+use landbridge_flows::{FlowJson, merged_flows, merged_traffic, reason};
 use landbridge_output::eprintln;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -35,7 +35,7 @@ use super::clusters::State;
 use super::page::Page;
 use super::{client_user, flows};
 use crate::client::contexts::Contexts;
-use crate::commands::observe::{Failure, FlowJson};
+use crate::commands::observe::Failure;
 use crate::commands::why;
 
 /// Everything comes from this server, and scripts only from files.
@@ -73,7 +73,7 @@ impl Server {
         state: watch::Receiver<State>,
         contexts: Contexts,
     ) -> anyhow::Result<Self> {
-        Ok(Self(Arc::new(Inner { access, page, state, contexts, flow_json: FlowJson::new()? })))
+        Ok(Self(Arc::new(Inner { access, page, state, contexts, flow_json: FlowJson::default() })))
     }
 
     /// Serves until the future is dropped.

@@ -7,8 +7,8 @@ use landbridge_bpf_maps::{Direction, Reason, SocketPoint};
 use landbridge_kvstore_schema::{ClusterName, NamespacedName, ObjectName};
 
 use super::*;
+use crate::flows::flow::tests::sample_flow;
 use crate::flows::flow::{FlowDetails, SocketDetails};
-use crate::flows::monitor::sample_flow;
 
 fn node() -> NodeRef {
     NodeRef { cluster: ClusterName::new("paris").unwrap(), node: ObjectName::new("n1.example").unwrap() }
@@ -19,7 +19,7 @@ fn parse(filter: &FlowFilter) -> Result<Filters, InvalidFilter> {
 }
 
 fn parse_lists(whitelist: &[Vec<u8>], blacklist: &[Vec<u8>]) -> Result<Filters, InvalidFilter> {
-    Filters::parse(whitelist, blacklist, &node(), &"k8s:zone=west;".parse().unwrap())
+    Filters::parse(whitelist, blacklist, &node(), &"k8s:zone=west;".parse().unwrap(), false)
 }
 
 /// A packet from `shop/web-1` in cluster `a` with the labels `app=web` and `tier=front` to port 443 of a service.

@@ -7,7 +7,7 @@ use landbridge_bpf_maps::Reason;
 use landbridge_kvstore_schema::{ClusterName, ObjectName};
 
 use super::*;
-use crate::flows::monitor::sample_flow;
+use crate::flows::flow::tests::sample_flow;
 
 fn node() -> NodeRef {
     NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a1").unwrap() }

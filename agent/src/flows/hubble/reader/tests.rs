@@ -8,7 +8,7 @@ use landbridge_kvstore_schema::{ClusterName, Labels, ObjectName};
 use tokio::time::timeout;
 
 use super::*;
-use crate::flows::monitor::sample_flow;
+use crate::flows::flow::tests::sample_flow;
 use crate::flows::ring::FLOW_BYTES;
 
 /// Time of a flow: that many seconds after 1970.
@@ -29,7 +29,7 @@ fn ring(seconds: u64) -> watch::Sender<FlowRing> {
 
 fn selection(amount: Amount) -> Selection {
     let node = NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a1").unwrap() };
-    let filters = Filters::parse(&[], &[], &node, &Labels::default()).unwrap();
+    let filters = Filters::parse(&[], &[], &node, &Labels::default(), false).unwrap();
     Selection { filters, since: None, until: None, amount, follow: false }
 }
 

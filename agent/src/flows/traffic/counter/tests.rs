@@ -6,8 +6,8 @@ use landbridge_bpf_maps::{Direction, identity};
 use landbridge_kvstore_schema::{NamespacedName, ObjectName};
 
 use super::*;
+use crate::flows::flow::tests::sample_flow;
 use crate::flows::flow::{UDP, Verdict};
-use crate::flows::monitor::sample_flow;
 
 const SYN: u8 = 2;
 const SYN_ACK: u8 = 18;

@@ -19,9 +19,9 @@ use self::namespaces::Namespaces;
 const HEADING: &str = "Filters";
 const NOT: &str = "not";
 
-/// The conditions for flows that are shown, and for those that are not.
+/// The flags that select flows, for a command line.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Filters {
+pub struct Filters {
     shown: Sides,
     /// A flow that matches one of them is not shown.
     hidden: Vec<Sides>,
@@ -38,7 +38,7 @@ struct Sides {
 
 impl Filters {
     /// Returns the filters as they are sent: for flows that are shown, and for those that are not.
-    pub(super) fn encode(&self) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
+    pub fn encode(&self) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
         let shown = self.shown.encode().filter(|filter| !filter.is_empty()).collect();
         (shown, self.hidden.iter().flat_map(Sides::encode).collect())
     }

@@ -7,7 +7,7 @@ use landbridge_api::hubble::flow::{
     Verdict, Workload,
 };
 
-use crate::commands::observe::text::{RESERVED_IDENTITIES, TRACE_POINTS};
+use crate::text::{RESERVED_IDENTITIES, TRACE_POINTS};
 
 pub(super) type Outcome = Result<(), String>;
 

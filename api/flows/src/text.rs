@@ -1,15 +1,20 @@
 //! Words for the parts of a flow. Those of Hubble, where it has them. Pure.
 
 use std::net::IpAddr;
+use std::time::SystemTime;
 
 use landbridge_api::hubble::flow::layer4::Protocol;
 use landbridge_api::hubble::flow::{
     Endpoint, Flow, LostEvent, LostEventSource, Policy, Service, TrafficDirection, Verdict,
 };
+use landbridge_api::hubble::observer::GetFlowsResponse;
 use landbridge_bpf_maps::Reason;
 
+/// The year 10000, in seconds since 1970.
+const MAX_SECONDS: i64 = 253_402_300_800;
+
 /// Numbers and names of observation points (Cilium `pkg/monitor/api/types.go`).
-pub(super) const TRACE_POINTS: [(i32, &str); 10] = [
+pub(crate) const TRACE_POINTS: [(i32, &str); 10] = [
     (0, "to-endpoint"),
     (2, "to-host"),
     (3, "to-stack"),
@@ -23,7 +28,7 @@ pub(super) const TRACE_POINTS: [(i32, &str); 10] = [
 ];
 
 /// Cilium `pkg/identity/numericidentity.go`.
-pub(super) const RESERVED_IDENTITIES: [(u32, &str); 10] = [
+pub(crate) const RESERVED_IDENTITIES: [(u32, &str); 10] = [
     (1, "host"),
     (2, "world"),
     (3, "unmanaged"),
@@ -36,22 +41,22 @@ pub(super) const RESERVED_IDENTITIES: [(u32, &str); 10] = [
     (10, "world-ipv6"),
 ];
 
-/// The texts of a flow, as tables and lines have them.
+/// The texts of a flow, as tables and lines have them. They come from other machines: escape them for a terminal.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct FlowText {
-    pub(super) source: String,
-    pub(super) destination: String,
+pub struct FlowText {
+    pub source: String,
+    pub destination: String,
     /// Whether the packet goes from the destination to the source, because it is a reply.
-    pub(super) is_reply: bool,
-    pub(super) event: String,
-    pub(super) verdict: &'static str,
-    pub(super) summary: String,
+    pub is_reply: bool,
+    pub event: String,
+    pub verdict: &'static str,
+    pub summary: String,
     /// Empty if no policy decided, or if it is unknown.
-    pub(super) policy: String,
+    pub policy: String,
 }
 
 impl FlowText {
-    pub(super) fn new(flow: &Flow) -> Self {
+    pub fn new(flow: &Flow) -> Self {
         let (source_port, destination_port) = ports(flow);
         let ip = flow.ip.as_ref();
         let source = endpoint(
@@ -78,6 +83,27 @@ impl FlowText {
             policy: policy(flow),
         }
     }
+
+    /// Formats the time of a response by RFC 3339, with milliseconds.
+    pub fn time(response: &GetFlowsResponse) -> String {
+        humantime::format_rfc3339_millis(time(response)).to_string()
+    }
+
+    /// Formats the flow as one line. `response` is its envelope.
+    pub fn line(&self, response: &GetFlowsResponse, shows_node: bool) -> String {
+        let Self { source, destination, is_reply, event, verdict, summary, policy } = self;
+        let time = Self::time(response);
+        let node = if shows_node { format!(" [{}]", response.node_name) } else { String::new() };
+        let arrow = if *is_reply { "<-" } else { "->" };
+        let comma = if policy.is_empty() { "" } else { ", " };
+        format!("{time}{node}: {source} {arrow} {destination} {event} {verdict} ({summary}){comma}{policy}")
+    }
+}
+
+/// Returns the time of a flow. Later years than 9999 cannot be printed.
+pub(crate) fn time(response: &GetFlowsResponse) -> SystemTime {
+    let time = response.time.filter(|time| (0..MAX_SECONDS).contains(&time.seconds));
+    time.and_then(|time| SystemTime::try_from(time).ok()).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
 fn ports(flow: &Flow) -> (u32, u32) {
@@ -172,7 +198,7 @@ fn policy(flow: &Flow) -> String {
 }
 
 /// Explains why flows are missing.
-pub(super) fn loss(lost: &LostEvent) -> &'static str {
+pub fn loss_reason(lost: &LostEvent) -> &'static str {
     match lost.source() {
         LostEventSource::HubbleRingBuffer => "newer ones replaced them in the memory of its agent",
         _ => "the datapath reported more than its agent could read",
