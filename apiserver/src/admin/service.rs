@@ -7,10 +7,10 @@ use landbridge_api::admin::admin_server::Admin;
 use landbridge_api::admin::{
     AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest,
     DescribeClusterResponse, DrainRequest, DrainResponse, FinishCaReplacementRequest,
-    FinishCaReplacementResponse, GetMapPageRequest, GetMapPageResponse, GetStatusRequest, GetStatusResponse,
-    PruneRequest, PruneResponse, RemovePeerRequest, RemovePeerResponse, RequestCertificateRequest,
-    RequestCertificateResponse, SetWeightsRequest, SetWeightsResponse, SignCertificateRequest,
-    SignCertificateResponse, StartCaReplacementRequest, StartCaReplacementResponse,
+    FinishCaReplacementResponse, GetStatusRequest, GetStatusResponse, PruneRequest, PruneResponse,
+    RemovePeerRequest, RemovePeerResponse, RequestCertificateRequest, RequestCertificateResponse,
+    SetWeightsRequest, SetWeightsResponse, SignCertificateRequest, SignCertificateResponse,
+    StartCaReplacementRequest, StartCaReplacementResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -27,20 +27,6 @@ impl Admin for AdminService {
         _request: Request<DescribeClusterRequest>,
     ) -> Result<Response<DescribeClusterResponse>, Status> {
         Ok(Response::new(self.0.describe(SystemTime::now())?))
-    }
-
-    async fn get_map_page(
-        &self,
-        _: Request<GetMapPageRequest>,
-    ) -> Result<Response<GetMapPageResponse>, Status> {
-        if landbridge_map::FILES.is_empty() {
-            return Err(Status::failed_precondition(
-                "its apiserver has no map: install Node.js 18 or later with npm, then build it again",
-            ));
-        }
-        let files =
-            landbridge_map::FILES.iter().map(|(name, content)| ((*name).to_owned(), content.to_vec()));
-        Ok(Response::new(GetMapPageResponse { files: files.collect() }))
     }
 
     async fn get_status(

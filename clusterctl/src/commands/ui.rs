@@ -1,42 +1,38 @@
 //! `clusterctl ui`: shows the map of the mesh in a browser.
 //!
 //! ```text
-//! browser ── HTTP on 127.0.0.1 ──► server ─┬─ files      from the admin API of an apiserver
+//! browser ── HTTP on 127.0.0.1 ──► server ─┬─ files      the page, which this program contains
 //!                                          ├─ /events    status and traffic of all clusters, as they change
 //!                                          ├─ /flows     as `clusterctl observe`
 //!                                          └─ /why       as `clusterctl why`
 //! ```
 //!
-//! [`page`] decides which cluster serves the page, and [`access`] who may read the data.
+//! [`access`] decides who may read the data.
 
 mod access;
 mod client_user;
 mod clusters;
 mod flows;
-mod page;
 mod server;
 mod state;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Command, Stdio};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use clap::Args;
 use landbridge_output::{Tone, eprintln, print_line};
 use tokio::net::TcpListener;
 
 use self::access::Access;
 use self::clusters::Clusters;
-use self::page::Page;
 use self::server::Server;
 use crate::runtime;
-use crate::terminal::completion::clusters;
 use crate::terminal::reading::Asking;
 
 /// Show a live map of the mesh in a browser: connections, latencies and dropped packets
 ///
-/// The apiservers serve the page. This command forwards it to this machine until Ctrl-C.
-/// Only you can open it, with the link that this command prints.
+/// This command serves the page on this machine until Ctrl-C. Only you can open it, with the link that this command prints.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Ui {
@@ -45,9 +41,6 @@ pub(crate) struct Ui {
     /// Port on 127.0.0.1 [default: any free port]
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "PORT")]
     port: u16,
-    /// Use the page of this cluster, if the clusters have different versions [default: the page that they have in common]
-    #[arg(long, value_name = "CLUSTER", add = clusters())]
-    page_from: Option<String>,
     /// Only print the link
     #[arg(long)]
     no_browser: bool,
@@ -64,10 +57,11 @@ Examples:
 impl Ui {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let contexts = self.asking.contexts()?;
-        let chosen = self.page_from.as_ref().map(|name| self.asking.files().find(name)).transpose()?;
+        ensure!(
+            !landbridge_map::FILES.is_empty(),
+            "this clusterctl has no map: install Node.js 18 or later with npm, then build it again"
+        );
         runtime()?.block_on(async {
-            let sources = if chosen.is_some() { chosen.as_slice() } else { &contexts };
-            let page = Page::load(sources, self.asking.timeout()).await?;
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
             let listener = TcpListener::bind(address).await;
             let listener = listener.with_context(|| format!("--port: cannot listen at {address}"))?;
@@ -75,7 +69,7 @@ impl Ui {
             let access = Access::new()?;
             let link = format!("http://{address}/#token={}", access.token());
             let clusters = Clusters::new(contexts, self.asking.timeout());
-            let server = Server::new(access, page, clusters.state(), self.asking.files().clone())?;
+            let server = Server::new(access, clusters.state(), self.asking.files().clone());
             // Programs read the last word.
             print_line(format_args!("Map, until Ctrl-C: {}", Tone::Command.paint(&link)))?;
             if !self.no_browser {

@@ -1,4 +1,4 @@
-//! The map of `clusterctl ui`, in a real browser. The tests of the page itself are in `apiserver/map/test`.
+//! The map of `clusterctl ui`, in a real browser. The tests of the page itself are in `clusterctl/map/test`.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -19,7 +19,7 @@ fn page(test: &str) -> PathBuf {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("map").join(test);
     std::fs::create_dir_all(&folder).unwrap();
     for source in SOURCES {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../apiserver/map").join(source);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("map").join(source);
         let copy = Command::new("cp").arg("--recursive").arg(path).arg(&folder).status().unwrap();
         assert!(copy.success(), "{source}");
     }
@@ -78,7 +78,4 @@ fn the_map_shows_the_demo_in_a_browser() {
     test.envs(user.command(&[]).get_envs().filter_map(|(name, value)| Some((name, value?))));
     test.env("CLUSTERCTL", CLUSTERCTL).env("LANDBRIDGE_MAP", map.link());
     run(test);
-
-    let (code, text) = user.run(&["ui", "a", "unix:///nowhere.sock"]);
-    assert!(code == 1 && text.contains("--page-from a"), "{text}");
 }

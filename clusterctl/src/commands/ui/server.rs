@@ -32,7 +32,6 @@ use tokio::time::{sleep, timeout};
 
 use super::access::{Access, Refusal};
 use super::clusters::State;
-use super::page::Page;
 use super::{client_user, flows};
 use crate::client::contexts::Contexts;
 use crate::commands::observe::Failure;
@@ -60,20 +59,14 @@ pub(super) struct Server(Arc<Inner>);
 
 struct Inner {
     access: Access,
-    page: Page,
     state: watch::Receiver<State>,
     contexts: Contexts,
     flow_json: FlowJson,
 }
 
 impl Server {
-    pub(super) fn new(
-        access: Access,
-        page: Page,
-        state: watch::Receiver<State>,
-        contexts: Contexts,
-    ) -> anyhow::Result<Self> {
-        Ok(Self(Arc::new(Inner { access, page, state, contexts, flow_json: FlowJson::default() })))
+    pub(super) fn new(access: Access, state: watch::Receiver<State>, contexts: Contexts) -> Self {
+        Self(Arc::new(Inner { access, state, contexts, flow_json: FlowJson::default() }))
     }
 
     /// Serves until the future is dropped.
@@ -145,7 +138,7 @@ impl Server {
                 Err(error) => refused(StatusCode::BAD_REQUEST, &format!("{error:#}")),
             },
             "why" => lines(self.why(query)),
-            _ => file(&self.0.page, if path.is_empty() { "index.html" } else { path }),
+            _ => file(if path.is_empty() { "index.html" } else { path }),
         }
     }
 
@@ -224,11 +217,18 @@ fn refused(status: StatusCode, text: &str) -> Response<Body> {
     response(status, TEXT, whole(Bytes::from(text.to_owned())))
 }
 
-fn file(page: &Page, name: &str) -> Response<Body> {
-    let Some((media_type, content)) = page.file(name) else {
+fn file(name: &str) -> Response<Body> {
+    let Some((_, content)) = landbridge_map::FILES.iter().find(|(file, _)| *file == name) else {
         return refused(StatusCode::NOT_FOUND, "there is no such page");
     };
-    let mut response = response(StatusCode::OK, media_type, whole(content));
+    let media_type = match name.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => TEXT,
+    };
+    let mut response = response(StatusCode::OK, media_type, whole(Bytes::from_static(content)));
     response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     response
 }

@@ -21,7 +21,7 @@ fn main() -> Result<(), String> {
         Ok(files) => files,
         Err(error) if env::var_os(REQUIRED).is_some() => return Err(error),
         Err(error) => {
-            println!("cargo::warning=the apiserver is built without its map: {error}");
+            println!("cargo::warning=clusterctl is built without its map: {error}");
             Vec::new()
         }
     };

@@ -1,4 +1,4 @@
-//! The map of a mesh: a page for browsers. The apiserver serves it through its admin API, and `clusterctl ui` opens it.
+//! The map of a mesh: a page for browsers. `clusterctl ui` serves it.
 //!
 //! The build script compiles `page/` with esbuild. The data that the page needs is described in `page/protocol.ts`.
 
