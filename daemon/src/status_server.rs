@@ -1,18 +1,21 @@
 //! The HTTP port of a daemon: `/healthz`, `/readyz` and `/metrics`.
 
+use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context;
-use hyper::body::Incoming;
+use axum::Router;
+use axum::extract::RawQuery;
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::routing::any;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::http::{Request, Response, StatusCode, response, serve};
+use crate::http::serve;
 use crate::metrics::{self, Registry};
 use crate::readiness::Readiness;
-
-const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Serves probes and metrics without authentication: none of them contains a secret.
 ///
@@ -22,13 +25,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 #[derive(Debug)]
 pub struct StatusServer {
     listeners: Vec<TcpListener>,
-    pages: Pages,
-}
-
-#[derive(Clone, Debug)]
-struct Pages {
-    readiness: Readiness,
-    registry: Arc<Registry>,
+    router: Router,
 }
 
 impl StatusServer {
@@ -46,7 +43,7 @@ impl StatusServer {
             let listener = TcpListener::bind(address).await;
             listeners.push(listener.with_context(|| format!("cannot listen at {address} for HTTP probes"))?);
         }
-        Ok(Self { listeners, pages: Pages { readiness, registry: Arc::new(registry) } })
+        Ok(Self { listeners, router: router(readiness, Arc::new(registry)) })
     }
 
     /// Returns the addresses in use, with the ports that the kernel chose for port 0.
@@ -61,8 +58,7 @@ impl StatusServer {
     pub async fn run(self) -> anyhow::Result<()> {
         let mut servers = JoinSet::new();
         for listener in self.listeners {
-            let pages = self.pages.clone();
-            servers.spawn(serve(listener, move |request| pages.respond(request)));
+            servers.spawn(serve(listener, self.router.clone()));
         }
         match servers.join_next().await {
             Some(ended) => ended.context("the HTTP server failed"),
@@ -71,24 +67,21 @@ impl StatusServer {
     }
 }
 
-impl Pages {
-    fn respond(&self, request: &Request<Incoming>) -> Response<String> {
-        let is_verbose =
-            request.uri().query().is_some_and(|query| query.split('&').any(|key| key == "verbose"));
-        match request.uri().path() {
-            "/readyz" if !self.readiness.is_ready() => {
-                response(StatusCode::SERVICE_UNAVAILABLE, TEXT, self.readiness.describe())
-            }
-            "/readyz" if is_verbose => response(StatusCode::OK, TEXT, self.readiness.describe()),
-            "/healthz" | "/readyz" => response(StatusCode::OK, TEXT, "ok\n".to_owned()),
-            "/metrics" => response(StatusCode::OK, metrics::CONTENT_TYPE, metrics::render(&self.registry)),
-            _ => response(
-                StatusCode::NOT_FOUND,
-                TEXT,
-                "not found, try /healthz, /readyz or /metrics\n".to_owned(),
-            ),
-        }
-    }
+fn router(readiness: Readiness, registry: Arc<Registry>) -> Router {
+    let readyz = move |RawQuery(query): RawQuery| {
+        let is_verbose = query.is_some_and(|query| query.split('&').any(|key| key == "verbose"));
+        ready(match (readiness.is_ready(), is_verbose) {
+            (false, _) => (StatusCode::SERVICE_UNAVAILABLE, readiness.describe()),
+            (true, true) => (StatusCode::OK, readiness.describe()),
+            (true, false) => (StatusCode::OK, "ok\n".to_owned()),
+        })
+    };
+    let metrics = move || ready(([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&registry)));
+    Router::new()
+        .route("/healthz", any("ok\n"))
+        .route("/readyz", any(readyz))
+        .route("/metrics", any(metrics))
+        .fallback((StatusCode::NOT_FOUND, "not found, try /healthz, /readyz or /metrics\n"))
 }
 
 #[cfg(test)]

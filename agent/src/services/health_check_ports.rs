@@ -8,13 +8,17 @@
 //! backends, the port is closed, and load balancers treat the node as one without backends.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::time::Duration;
 
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
 use landbridge_agent_mesh::HealthCheck;
-use landbridge_daemon::http::{self, Response, StatusCode};
+use landbridge_daemon::http;
 use rustix::net::sockopt;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpSocket};
@@ -29,7 +33,6 @@ use crate::datapath::reconciler::HealthChecks;
 const BACKLOG: u32 = 128;
 /// Pause before the next attempt to listen at a port.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-const JSON: &str = "application/json";
 /// Number of local backends, for load balancers that weight nodes.
 const WEIGHT: &str = "x-load-balancing-endpoint-weight";
 
@@ -59,8 +62,8 @@ pub(crate) async fn run(mut checks: watch::Receiver<HealthChecks>) -> ! {
 async fn serve(port: NonZeroU16, checks: watch::Receiver<HealthChecks>) {
     let listener = listen(None, port.get()).await;
     info!(port, "health check port open");
-    let respond = move |_: &_| checks.borrow().get(&port).map_or_else(closing, response);
-    http::serve(listener, respond).await;
+    let respond = move || ready(checks.borrow().get(&port).map_or_else(closing, response));
+    http::serve(listener, Router::new().fallback(respond)).await;
 }
 
 /// Listens at an address or at all addresses of the node, and retries until it can.
@@ -96,7 +99,7 @@ fn bind(address: Option<IpAddr>, port: u16) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-fn response(check: &HealthCheck) -> Response<String> {
+fn response(check: &HealthCheck) -> Response {
     let HealthCheck { service, ready } = check;
     let body = json!({
         "service": {"namespace": service.namespace, "name": service.name},
@@ -104,14 +107,12 @@ fn response(check: &HealthCheck) -> Response<String> {
         "serviceProxyHealthy": true,
     });
     let status = if *ready > 0 { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let mut response = http::response(status, JSON, body.to_string());
-    response.headers_mut().insert(WEIGHT, (*ready).into());
-    response
+    (status, [(WEIGHT, *ready)], Json(body)).into_response()
 }
 
 /// The response while the port of a deleted service closes.
-fn closing() -> Response<String> {
-    http::response(StatusCode::SERVICE_UNAVAILABLE, JSON, "{}".to_owned())
+fn closing() -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, Json(json!({}))).into_response()
 }
 
 #[cfg(test)]

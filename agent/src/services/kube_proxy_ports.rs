@@ -5,52 +5,40 @@
 //! | 10256, all addresses | `/healthz` | whether the node forwards traffic of services |
 //! | 10249, loopback only | `/proxyMode` | the name of the datapath |
 
+use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::SystemTime;
 
-use landbridge_daemon::http::{self, Response, StatusCode};
-use serde_json::json;
+use axum::http::StatusCode;
+use axum::routing::any;
+use axum::{Json, Router};
+use landbridge_daemon::http;
+use serde_json::{Value, json};
 
 use crate::datapath::view::NodeView;
 use crate::services::health_check_ports::listen;
 
 const HEALTH_PORT: u16 = 10_256;
 const STATUS_PORT: u16 = 10_249;
-const JSON: &str = "application/json";
-const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Opens both ports as soon as kube-proxy does not use them. Never returns.
 pub(crate) async fn run(view: NodeView) {
-    let health = async {
-        let listener = listen(None, HEALTH_PORT).await;
-        http::serve(listener, move |request| health(request.uri().path(), view.status().is_written)).await;
+    let healthz = any(move || ready(health(view.status().is_written)));
+    let health = Router::new().route("/healthz", healthz.clone()).route("/livez", healthz);
+    let status = Router::new().route("/proxyMode", any("ebpf"));
+    let serve = async |address: Option<IpAddr>, port: u16, router: Router, known: &'static str| {
+        let router = router.fallback((StatusCode::NOT_FOUND, format!("not found, try {known}\n")));
+        http::serve(listen(address, port).await, router).await;
     };
-    let status = async {
-        let listener = listen(Some(IpAddr::from(Ipv4Addr::LOCALHOST)), STATUS_PORT).await;
-        http::serve(listener, |request| mode(request.uri().path())).await;
-    };
-    tokio::join!(health, status);
+    tokio::join!(
+        serve(None, HEALTH_PORT, health, "/healthz"),
+        serve(Some(Ipv4Addr::LOCALHOST.into()), STATUS_PORT, status, "/proxyMode")
+    );
 }
 
 /// The response has the fields of kube-proxy.
-fn health(path: &str, is_healthy: bool) -> Response<String> {
-    if !["/healthz", "/livez"].contains(&path) {
-        return not_found("/healthz");
-    }
+fn health(is_healthy: bool) -> (StatusCode, Json<Value>) {
     let now = humantime::format_rfc3339_nanos(SystemTime::now()).to_string();
-    let body = json!({"lastUpdated": now, "currentTime": now, "healthy": is_healthy});
     let status = if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    http::response(status, JSON, body.to_string())
-}
-
-fn mode(path: &str) -> Response<String> {
-    if path == "/proxyMode" {
-        http::response(StatusCode::OK, TEXT, "ebpf".to_owned())
-    } else {
-        not_found("/proxyMode")
-    }
-}
-
-fn not_found(known: &str) -> Response<String> {
-    http::response(StatusCode::NOT_FOUND, TEXT, format!("not found, try {known}\n"))
+    (status, Json(json!({"lastUpdated": now, "currentTime": now, "healthy": is_healthy})))
 }

@@ -1,20 +1,15 @@
 //! `clusterctl demo serve`: the program of the demo's pods, a web server that may call another one.
 
-use std::convert::Infallible;
 use std::env;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::{Json, Router};
 use clap::Args;
-use http_body_util::Full;
-use hyper::body::Bytes;
-use hyper::header::CONTENT_TYPE;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode, body::Incoming};
-use hyper_util::rt::TokioIo;
 use landbridge_output::print_line;
 use tokio::net::TcpListener;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -64,26 +59,13 @@ impl Serve {
     }
 }
 
-impl Responder {
-    async fn answer(&self) -> anyhow::Result<Answer> {
-        let called = match self.calls {
-            Some(address) => Some(Box::new(call(address).await?)),
-            None => None,
-        };
-        Ok(Answer { pod: self.pod.clone(), cluster: self.cluster.clone(), called })
-    }
-
-    async fn respond(&self) -> Response<Full<Bytes>> {
-        let (status, content_type, body) = match self.answer().await {
-            Ok(answer) => {
-                let body = serde_json::to_vec(&answer).expect("an answer consists of strings");
-                (StatusCode::OK, "application/json", body)
-            }
-            Err(error) => (StatusCode::BAD_GATEWAY, "text/plain", format!("{error:#}").into_bytes()),
-        };
-        let response = Response::builder().status(status).header(CONTENT_TYPE, content_type);
-        response.body(Full::new(body.into())).expect("the header is valid")
-    }
+async fn respond(responder: State<Arc<Responder>>) -> Result<Json<Answer>, (StatusCode, String)> {
+    let failed = |error| (StatusCode::BAD_GATEWAY, format!("{error:#}"));
+    let called = match responder.calls {
+        Some(address) => Some(Box::new(call(address).await.map_err(failed)?)),
+        None => None,
+    };
+    Ok(Json(Answer { pod: responder.pod.clone(), cluster: responder.cluster.clone(), called }))
 }
 
 async fn call(address: SocketAddr) -> anyhow::Result<Answer> {
@@ -112,14 +94,5 @@ async fn serve(port: u16, responder: Arc<Responder>) -> anyhow::Result<()> {
     let addresses = [IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
     let listener = TcpListener::bind(&addresses.map(|ip| SocketAddr::new(ip, port))[..]).await;
     let listener = listener.with_context(|| format!("cannot listen on port {port}"))?;
-    loop {
-        let (stream, _) = listener.accept().await.context("cannot accept connections")?;
-        let responder = Arc::clone(&responder);
-        let service = service_fn(move |_: Request<Incoming>| {
-            let responder = Arc::clone(&responder);
-            async move { Ok::<_, Infallible>(responder.respond().await) }
-        });
-        // An error on one connection does not concern the others.
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
-    }
+    Ok(axum::serve(listener, Router::new().fallback(respond).with_state(responder)).await?)
 }

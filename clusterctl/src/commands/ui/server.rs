@@ -2,33 +2,37 @@
 
 use std::convert::Infallible;
 use std::future::ready;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use futures_util::stream::{self, Stream, StreamExt};
-use http_body_util::StreamBody;
-use hyper::body::{Bytes, Frame, Incoming};
-use hyper::header::{
-    CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY,
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{self, Path, Query, RawQuery, Request};
+use axum::http::StatusCode;
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, REFERRER_POLICY,
     X_CONTENT_TYPE_OPTIONS,
 };
+use axum::middleware::{map_request, map_request_with_state, map_response};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::serve::Listener;
+use futures_util::stream::{self, Stream, StreamExt};
 use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
 use landbridge_api::hubble::observer::GetFlowsResponse;
 use landbridge_api::hubble::observer::get_flows_response::ResponseTypes;
 use landbridge_api::traffic::WatchRequest;
 use landbridge_flows::{FlowJson, merged_flows, merged_traffic, reason};
-use landbridge_output::eprintln;
+use serde::Deserialize;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::access::{Access, Refusal};
 use super::clusters::State;
@@ -40,19 +44,21 @@ use crate::commands::why;
 /// Everything comes from this server, and scripts only from files.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-const LINES: &str = "application/x-ndjson";
-const TEXT: &str = "text/plain; charset=utf-8";
+/// Of all responses.
+const HEADERS: [(HeaderName, &str); 4] = [
+    (CONTENT_SECURITY_POLICY, POLICY),
+    (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (REFERRER_POLICY, "no-referrer"),
+    (CACHE_CONTROL, "no-store"),
+];
 /// The first response about traffic covers this time, so that the page does not start empty.
 const HISTORY_MILLIS: u32 = 30_000;
-/// Pause after a failure to accept a connection, such as for lack of file descriptors.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for another user of this machine to read the refusal.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Connections at the same time. A page needs a few, and further ones wait.
 const MAX_CONNECTIONS: usize = 100;
 
 type Lines = Pin<Box<dyn Stream<Item = String> + Send>>;
-type Body = StreamBody<Pin<Box<dyn Stream<Item = Result<Frame<Bytes>, Infallible>> + Send>>>;
 
 #[derive(Clone)]
 pub(super) struct Server(Arc<Inner>);
@@ -64,82 +70,60 @@ struct Inner {
     flow_json: FlowJson,
 }
 
+/// The arguments of `clusterctl why`.
+#[derive(Deserialize)]
+struct Question {
+    from: String,
+    to: String,
+}
+
 impl Server {
     pub(super) fn new(access: Access, state: watch::Receiver<State>, contexts: Contexts) -> Self {
         Self(Arc::new(Inner { access, state, contexts, flow_json: FlowJson::default() }))
     }
 
     /// Serves until the future is dropped.
-    pub(super) async fn run(self, listener: TcpListener) -> anyhow::Result<()> {
+    pub(super) async fn run(self, mut listener: TcpListener) -> anyhow::Result<()> {
         let address = listener.local_addr().context("the page has no address")?;
+        let page = self.router();
+        let refusal = (StatusCode::FORBIDDEN, "this page belongs to another user of this machine");
+        let refusal = Router::new().fallback(refusal);
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
-                accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                    Ok((stream, client)) => {
-                        connections.spawn(self.clone().serve(stream, client, address));
+                (stream, client) = Listener::accept(&mut listener), if connections.len() < MAX_CONNECTIONS => {
+                    if client_user::is_allowed(client, address) {
+                        connections.spawn(serve(stream, page.clone(), Duration::MAX));
+                    } else {
+                        connections.spawn(serve(stream, refusal.clone(), REFUSAL_TIMEOUT));
                     }
-                    // Other users of this machine can cause it, and must not end the page.
-                    Err(error) => {
-                        eprintln!("cannot accept a connection, retrying: {error}");
-                        sleep(RETRY_INTERVAL).await;
-                    }
-                },
+                }
                 Some(_) = connections.join_next() => {}
             }
         }
     }
 
-    async fn serve(self, stream: TcpStream, client: SocketAddr, address: SocketAddr) {
-        let is_allowed = client_user::is_allowed(client, address);
-        let service = service_fn(move |request: Request<Incoming>| {
-            let server = self.clone();
-            async move {
-                let response = if is_allowed {
-                    server.respond(&request)
-                } else {
-                    refused(StatusCode::FORBIDDEN, "this page belongs to another user of this machine")
-                };
-                Ok::<_, Infallible>(response)
-            }
-        });
-        let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-        // A browser that closes its connection needs no answer.
-        if is_allowed {
-            let _ = connection.await;
-        } else {
-            let _ = timeout(REFUSAL_TIMEOUT, connection).await;
-        }
-    }
-
-    fn respond(&self, request: &Request<Incoming>) -> Response<Body> {
-        if request.method() != Method::GET {
-            return refused(StatusCode::METHOD_NOT_ALLOWED, "this page only reads");
-        }
-        let path = request.uri().path().trim_start_matches('/');
-        let query = request.uri().query().unwrap_or_default();
-        let is_data = ["events", "flows", "why"].contains(&path);
-        let access = if is_data {
-            self.0.access.check(request.headers())
-        } else {
-            Access::check_site(request.headers())
+    fn router(self) -> Router {
+        type This = extract::State<Server>;
+        let check_token = async |server: This, request: Request| {
+            server.0.0.access.check(request.headers()).map(|()| request)
         };
-        if let Err(refusal) = access {
-            let status = match refusal {
-                Refusal::Site => StatusCode::FORBIDDEN,
-                Refusal::Token => StatusCode::UNAUTHORIZED,
-            };
-            return refused(status, "open the link that clusterctl ui has printed");
-        }
-        match path {
-            "events" => lines(self.events()),
-            "flows" => match self.flows(query) {
-                Ok(flows) => lines(flows),
-                Err(error) => refused(StatusCode::BAD_REQUEST, &format!("{error:#}")),
-            },
-            "why" => lines(self.why(query)),
-            _ => file(if path.is_empty() { "index.html" } else { path }),
-        }
+        let check_site = async |request: Request| Access::check_site(request.headers()).map(|()| request);
+        let flows = async |server: This, RawQuery(query)| match server.flows(&query.unwrap_or_default()) {
+            Ok(flows) => lines(flows),
+            Err(error) => (StatusCode::BAD_REQUEST, format!("{error:#}")).into_response(),
+        };
+        Router::new()
+            .route("/events", get(async |server: This| lines(server.events())))
+            .route("/flows", get(flows))
+            .route("/why", get(async |server: This, Query(question)| lines(server.why(question))))
+            // It applies to the routes above.
+            .route_layer(map_request_with_state(self.clone(), check_token))
+            .route("/", get(async || file("index.html")))
+            .route("/{name}", get(async |Path(name): Path<String>| file(&name)))
+            .layer(map_request(check_site))
+            .layer(map_response(async |response: Response| (HEADERS, response)))
+            .with_state(self)
     }
 
     /// Status and traffic, as they change.
@@ -189,12 +173,8 @@ impl Server {
         Some(self.0.flow_json.encode(response, flow)?.to_string())
     }
 
-    fn why(&self, query: &str) -> Lines {
-        let value = |wanted: &str| {
-            let mut pairs = form_urlencoded::parse(query.as_bytes());
-            pairs.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned()).unwrap_or_default()
-        };
-        let (from, to, contexts) = (value("from"), value("to"), self.0.contexts.clone());
+    fn why(&self, Question { from, to }: Question) -> Lines {
+        let contexts = self.0.contexts.clone();
         Box::pin(stream::once(async move {
             match why::explain(from, to, contexts).await {
                 Ok(answer) => answer.to_string(),
@@ -204,50 +184,43 @@ impl Server {
     }
 }
 
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let status = match self {
+            Self::Site => StatusCode::FORBIDDEN,
+            Self::Token => StatusCode::UNAUTHORIZED,
+        };
+        (status, "open the link that clusterctl ui has printed").into_response()
+    }
+}
+
+/// Serves a connection for at most `limit`.
+async fn serve(stream: TcpStream, router: Router, limit: Duration) {
+    let connection =
+        http1::Builder::new().serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    // A browser that closes its connection needs no answer.
+    let _ = timeout(limit, connection).await;
+}
+
 fn error_line(error: &str) -> String {
     json!({ "error": error }).to_string()
 }
 
-fn lines(lines: Lines) -> Response<Body> {
-    let frames = lines.map(|line| Ok::<_, Infallible>(Frame::data(Bytes::from(line + "\n"))));
-    response(StatusCode::OK, LINES, StreamBody::new(Box::pin(frames)))
+fn lines(lines: Lines) -> Response {
+    let body = Body::from_stream(lines.map(|line| Ok::<_, Infallible>(line + "\n")));
+    ([(CONTENT_TYPE, "application/x-ndjson")], body).into_response()
 }
 
-fn refused(status: StatusCode, text: &str) -> Response<Body> {
-    response(status, TEXT, whole(Bytes::from(text.to_owned())))
-}
-
-fn file(name: &str) -> Response<Body> {
+fn file(name: &str) -> Response {
     let Some((_, content)) = landbridge_map::FILES.iter().find(|(file, _)| *file == name) else {
-        return refused(StatusCode::NOT_FOUND, "there is no such page");
+        return (StatusCode::NOT_FOUND, "there is no such page").into_response();
     };
     let media_type = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("js") => "text/javascript; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
-        _ => TEXT,
+        _ => "text/plain; charset=utf-8",
     };
-    let mut response = response(StatusCode::OK, media_type, whole(Bytes::from_static(content)));
-    response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    response
-}
-
-fn whole(content: Bytes) -> Body {
-    StreamBody::new(Box::pin(stream::once(ready(Ok::<_, Infallible>(Frame::data(content))))))
-}
-
-fn response(status: StatusCode, media_type: &'static str, body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    let headers = [
-        (CONTENT_TYPE, media_type),
-        (CONTENT_SECURITY_POLICY, POLICY),
-        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (REFERRER_POLICY, "no-referrer"),
-        (CACHE_CONTROL, "no-store"),
-    ];
-    let headers = headers.map(|(name, value)| (name, HeaderValue::from_static(value)));
-    response.headers_mut().extend(headers);
-    response
+    ([(CONTENT_TYPE, media_type), (CONTENT_ENCODING, "gzip")], *content).into_response()
 }
