@@ -26,7 +26,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures_util::{Stream, StreamExt, stream};
 use landbridge_daemon::Tasks;
-use landbridge_kvstore_client::{Feed, FeedEvent, KvClient};
+use landbridge_kvstore_client::{Backoff, Feed, FeedEvent, KvClient};
 use landbridge_kvstore_schema::{ClusterName, Grantee, Origin, Peer, Policy};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -45,8 +45,6 @@ use crate::store::users::Admission;
 
 /// Changes are collected for this time before they are copied.
 const DEBOUNCE: Duration = Duration::from_millis(200);
-/// Pause after a copy could not be written.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a replica checks whether another one has restored the store.
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How often all copies are compared with the store. Others may delete or change them.
@@ -232,6 +230,7 @@ impl Copier {
         let feeds = feeds.map(|prefix| events(self.store.feed(&prefix), prefix).boxed());
         let mut events = stream::select_all(feeds);
         let (mut next_copy, mut next_audit) = (None, Instant::now());
+        let mut backoff = Backoff::default();
         loop {
             // Copies of an incomplete list would lack records.
             let is_complete = lists_to_read.is_empty();
@@ -270,7 +269,7 @@ impl Copier {
                 }
                 () = sleep_until(next_copy.unwrap_or(next_audit)), if is_complete && next_copy.is_some() => {
                     let written = self.copies.write(&mut documents).await;
-                    next_copy = written.is_err().then(|| Instant::now() + RETRY_INTERVAL);
+                    next_copy = backoff.after(written.is_ok()).map(|pause| Instant::now() + pause);
                     self.report(written.err().map(|error| format!("{error:#}")));
                 }
             }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::serve::Listener;
 use futures_util::{Stream, TryStreamExt, stream};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -16,7 +17,7 @@ use sha2::{Digest, Sha256};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
@@ -28,8 +29,6 @@ use crate::connection::Connection;
 /// Connections at the same time, with those in their handshake. Further ones wait in the kernel.
 const MAX_CONNECTIONS: usize = 128;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a failed `accept`, for example when the process has no file descriptors left.
-const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// PEM files of a server.
 #[derive(Clone, Debug)]
@@ -76,7 +75,7 @@ pub type TlsConnection = Connection<TlsStream<TcpStream>, User>;
 /// # Panics
 /// Never: nothing closes the semaphore.
 pub async fn accept(
-    listener: TcpListener,
+    mut listener: TcpListener,
     files: ServerFiles,
     preferred: impl Fn(&str) -> bool + Send + Sync + 'static,
     max_others: usize,
@@ -89,34 +88,27 @@ pub async fn accept(
     loop {
         let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
         while handshakes.try_join_next().is_some() {}
-        match listener.accept().await {
-            Ok((stream, address)) => {
-                let (files, connections) = (files.clone(), connections.clone());
-                let (preferred, others) = (Arc::clone(&preferred), Arc::clone(&others));
-                handshakes.spawn(async move {
-                    let handshake = timeout(HANDSHAKE_TIMEOUT, handshake(stream, &files)).await;
-                    match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                        Ok((stream, user)) => {
-                            let permit = if preferred(user.name()) {
-                                permit
-                            } else if let Ok(permit) = others.try_acquire_owned() {
-                                permit
-                            } else {
-                                return;
-                            };
-                            let connection = Connection::new(stream, user, permit);
-                            // The receiver is gone when the program stops.
-                            drop(connections.send(Ok(connection)).await);
-                        }
-                        Err(error) => debug!(%address, %error, "refused a client"),
-                    }
-                });
+        let (stream, address) = Listener::accept(&mut listener).await;
+        let (files, connections) = (files.clone(), connections.clone());
+        let (preferred, others) = (Arc::clone(&preferred), Arc::clone(&others));
+        handshakes.spawn(async move {
+            let handshake = timeout(HANDSHAKE_TIMEOUT, handshake(stream, &files)).await;
+            match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok((stream, user)) => {
+                    let permit = if preferred(user.name()) {
+                        permit
+                    } else if let Ok(permit) = others.try_acquire_owned() {
+                        permit
+                    } else {
+                        return;
+                    };
+                    let connection = Connection::new(stream, user, permit);
+                    // The receiver is gone when the program stops.
+                    drop(connections.send(Ok(connection)).await);
+                }
+                Err(error) => debug!(%address, %error, "refused a client"),
             }
-            Err(error) => {
-                warn!(%error, "cannot accept a client");
-                sleep(ACCEPT_RETRY_INTERVAL).await;
-            }
-        }
+        });
     }
 }
 

@@ -20,11 +20,12 @@ use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::Context as _;
 use landbridge_agent_mesh::{AddressClaims, ClaimAction, MacAddress};
 use landbridge_daemon::chain;
+use landbridge_kvstore_client::Backoff;
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 use tracing::{info, warn};
@@ -38,8 +39,6 @@ use crate::host::sysctl;
 
 /// Packets that are read before something else is done, so that a flood of them does not delay it.
 const BATCH_LEN: usize = 64;
-/// Pause after an error.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct AddressAnnouncer {
     netlink: Netlink,
@@ -68,11 +67,12 @@ impl AddressAnnouncer {
 
     /// Announces addresses, and starts again after an error: pods do not need them.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
+        let mut backoff = Backoff::default();
         loop {
             let Err(error) = self.announce().await;
             let error = chain(&*error);
-            warn!(error, retry_in = ?RETRY_INTERVAL, "cannot announce load balancer addresses");
-            sleep(RETRY_INTERVAL).await;
+            warn!(error, "cannot announce load balancer addresses");
+            sleep(backoff.failed()).await;
         }
     }
 

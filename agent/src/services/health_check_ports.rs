@@ -12,13 +12,13 @@ use std::future::ready;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU16;
-use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use landbridge_agent_mesh::HealthCheck;
 use landbridge_daemon::http;
+use landbridge_kvstore_client::Backoff;
 use rustix::net::sockopt;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpSocket};
@@ -31,8 +31,6 @@ use crate::datapath::reconciler::HealthChecks;
 
 /// Connections that may wait in the kernel.
 const BACKLOG: u32 = 128;
-/// Pause before the next attempt to listen at a port.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of local backends, for load balancers that weight nodes.
 const WEIGHT: &str = "x-load-balancing-endpoint-weight";
 
@@ -69,6 +67,7 @@ async fn serve(port: NonZeroU16, checks: watch::Receiver<HealthChecks>) {
 /// Listens at an address or at all addresses of the node, and retries until it can.
 pub(crate) async fn listen(address: Option<IpAddr>, port: u16) -> TcpListener {
     let mut is_logged = false;
+    let mut backoff = Backoff::default();
     loop {
         match bind(address, port) {
             Ok(listener) => return listener,
@@ -78,7 +77,7 @@ pub(crate) async fn listen(address: Option<IpAddr>, port: u16) -> TcpListener {
             }
             Err(_) => {}
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(backoff.failed()).await;
     }
 }
 
@@ -119,6 +118,7 @@ fn closing() -> Response {
 mod tests {
     use std::io::{self, Write};
     use std::net::TcpStream;
+    use std::time::Duration;
 
     use landbridge_kvstore_schema::NamespacedName;
     use tokio::task::spawn_blocking;

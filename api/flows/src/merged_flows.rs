@@ -47,7 +47,7 @@ const HISTORY_PATIENCE: Duration = Duration::from_millis(50);
 /// The wait for the first response of such a server.
 const FIRST_PATIENCE: Duration = Duration::from_secs(2);
 /// Time between two looks for new servers and those that failed.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 /// Largest number of newest flows that are selected among those of all servers. A client that wants more gets so many of
 /// each.
 pub const MAX_NEWEST: u64 = 2000;
@@ -154,7 +154,7 @@ impl MergedFlows {
             newest: (!first && (1..=MAX_NEWEST).contains(&number)).then(|| Newest::new(number)),
             ready: VecDeque::new(),
             remaining: if first && number > 0 { number } else { u64::MAX },
-            retry_at: Instant::now() + RETRY_INTERVAL,
+            retry_at: Instant::now() + DISCOVERY_INTERVAL,
             changes: StateChanges::default(),
         };
         merged.open_missing(true);
@@ -171,7 +171,7 @@ impl MergedFlows {
                 return None;
             }
             if Instant::now() >= self.retry_at {
-                self.retry_at = Instant::now() + RETRY_INTERVAL;
+                self.retry_at = Instant::now() + DISCOVERY_INTERVAL;
                 if self.request.follow {
                     self.open_missing(false);
                 }

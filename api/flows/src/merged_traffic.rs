@@ -42,7 +42,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(3);
 /// Shortest time between two responses, so that a server with a wrong clock does not cause one of its own.
 const MIN_INTERVAL: Duration = Duration::from_millis(1500);
 /// Time between two looks for new servers and those that failed.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 /// A server has to send its first response within this time.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Responses of a peer that are added to one response. It sends one at a time, and more would need memory.
@@ -151,7 +151,7 @@ impl MergedTraffic {
             begun_at: None,
             last_sent_at: None,
             started_at,
-            retry_at: started_at + RETRY_INTERVAL,
+            retry_at: started_at + DISCOVERY_INTERVAL,
         };
         merged.open_missing();
         merged.request.history_millis = 0;
@@ -175,7 +175,7 @@ impl MergedTraffic {
                 () = sleep_until(due_at.min(self.retry_at)) => {}
             }
             if Instant::now() >= self.retry_at {
-                self.retry_at = Instant::now() + RETRY_INTERVAL;
+                self.retry_at = Instant::now() + DISCOVERY_INTERVAL;
                 self.open_missing();
             }
         }

@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime};
 use k8s_openapi::api::authentication::v1::TokenReviewStatus;
 use landbridge_api::login;
 use landbridge_daemon::mutual_tls::{ServerFiles, accept};
+use landbridge_kvstore_client::Backoff;
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
     copy_bidirectional,
@@ -33,7 +34,6 @@ use crate::agents::token_review;
 const MAX_CONNECTIONS: usize = 256;
 /// Tokens that are reviewed at the same time. Further clients wait.
 const MAX_REVIEWS: usize = 4;
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Forwards the connections of administrators.
@@ -55,6 +55,7 @@ pub async fn serve_port(
     port: u16,
 ) -> anyhow::Result<()> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let mut backoff = Backoff::default();
     // Any process of the node can take the port. That must not stop the store.
     let listener = loop {
         match TcpListener::bind(address).await {
@@ -63,7 +64,7 @@ pub async fn serve_port(
                 warn!(%address, %error, "clusterctl cannot reach this apiserver: free the port of --admin-port");
             }
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(backoff.failed()).await;
     };
     let files = context.pki.server(&context.config.hosts(), SystemTime::now())?;
     let files = ServerFiles { ca: None, certificate: files.certificate, key: files.key };

@@ -26,6 +26,7 @@ use landbridge_api::certificates::CA_CONFIG_MAP;
 use landbridge_api::certificates::v1::certificates_server::{Certificates, CertificatesServer};
 use landbridge_api::certificates::v1::{SignAgentCertificateRequest, SignAgentCertificateResponse};
 use landbridge_daemon::chain;
+use landbridge_kvstore_client::Backoff;
 use landbridge_kvstore_schema::ObjectName;
 use serde_json::json;
 use tokio::fs::read;
@@ -47,7 +48,6 @@ const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
 /// How often the server certificate is read again. It is renewed months before it expires.
 const RELOAD_INTERVAL: Duration = Duration::from_hours(24);
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A token and a request have about 2 KiB.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
@@ -104,10 +104,11 @@ impl AgentCertificates {
         });
         let config_maps = Api::<ConfigMap>::namespaced(self.kubernetes.clone(), &self.namespace);
         let params = PatchParams::apply("landbridge-apiserver").force();
+        let mut backoff = Backoff::default();
         while let Err(error) = config_maps.patch(CA_CONFIG_MAP, &params, &Patch::Apply(&config_map)).await {
             let (name, namespace) = (CA_CONFIG_MAP, &self.namespace);
             warn!(name, namespace, error = chain(&error), "cannot write the ConfigMap that agents wait for");
-            sleep(RETRY_INTERVAL).await;
+            sleep(backoff.failed()).await;
         }
     }
 

@@ -13,10 +13,11 @@ use kube::api::{Patch, PatchParams};
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Api, Client, Resource};
 use landbridge_daemon::chain;
+use landbridge_kvstore_client::Backoff;
 use landbridge_kvstore_schema::{NamespacedName, rfc3339};
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
 use crate::objects::control_plane::{AssignedIps, LoadBalancerIps, assign_load_balancer_ips};
@@ -25,8 +26,6 @@ use crate::objects::{AddressCondition, LatestObjects, LoadBalancer, Objects, Ser
 
 /// Wait for more changes of objects, because a rollout changes many at once.
 const DEBOUNCE_TIME: Duration = Duration::from_millis(50);
-/// Pause after the Kubernetes API has refused a change.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Assigns addresses of `pool` while this replica is the publisher.
 pub struct LoadBalancerAssigner {
@@ -45,6 +44,7 @@ impl LoadBalancerAssigner {
         // The Kubernetes API returns a new status some time after it was written.
         let mut earlier = LoadBalancerIps::new();
         let mut retries_at = None;
+        let mut backoff = Backoff::default();
         let mut known: Option<Objects> = None;
         loop {
             if !*self.is_publisher.borrow_and_update() {
@@ -59,14 +59,14 @@ impl LoadBalancerAssigner {
                 add_known(&mut earlier, &latest);
                 let assigned = assign_load_balancer_ips(&latest, &earlier, &self.pool);
                 let is_written = self.write(&latest, &assigned).await;
-                retries_at = (!is_written).then(|| Instant::now() + RETRY_INTERVAL);
+                retries_at = backoff.after(is_written).map(|pause| Instant::now() + pause);
                 self.problems.send_replace(assigned.problems.into_values().collect());
                 (earlier, known) = (assigned.ips, Some(Objects::clone(&latest)));
             }
             tokio::select! {
                 changed = self.objects.changed() => changed?,
                 changed = self.is_publisher.changed() => changed?,
-                () = sleep(RETRY_INTERVAL), if retries_at.is_some() => {}
+                () = sleep_until(retries_at.unwrap_or_else(Instant::now)), if retries_at.is_some() => {}
             }
             sleep(DEBOUNCE_TIME).await;
         }

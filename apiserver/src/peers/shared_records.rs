@@ -8,10 +8,9 @@
 //! While the peer's store does not respond, the copy stays as it is.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use landbridge_daemon::chain;
-use landbridge_kvstore_client::{ClientError, KvClient};
+use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
 use landbridge_kvstore_schema::{ClusterName, Drains, WantedLabels};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -20,9 +19,6 @@ use tracing::warn;
 use super::admission::{admit_drains, admit_wanted_labels};
 use super::shared_view::{SharedValue, SharedView};
 use super::state::PeerState;
-
-/// Pause after a failed write.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 enum Record {
@@ -48,6 +44,7 @@ impl RecordCopier {
 
     async fn follow(&self, kind: Record) {
         let (mut shared, mut may_write) = (self.shared.clone(), self.may_write.clone());
+        let mut backoff = Backoff::default();
         // The peer's record at the last copy.
         let mut copied: Option<SharedValue> = None;
         loop {
@@ -64,10 +61,10 @@ impl RecordCopier {
                     warn!(cluster = %self.peer, record = ?kind, error = chain(&error), "cannot copy a record of a peer");
                     // The write may have succeeded.
                     copied = None;
-                    sleep(RETRY_INTERVAL).await;
+                    sleep(backoff.failed()).await;
                     continue;
                 }
-                copied = Some(published);
+                (copied, backoff) = (Some(published), Backoff::default());
             }
             tokio::select! {
                 Ok(()) = shared.changed() => {}

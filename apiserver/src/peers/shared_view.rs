@@ -19,7 +19,7 @@ const MAX_KEYS: usize = 4_000;
 /// Longer values are cut off, which makes them invalid. A store accepts less.
 const MAX_VALUE_BYTES: usize = 2 << 20;
 /// Shortest pause before a new list after an interruption.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
 /// A watch that ends sooner has not worked.
 const STABLE_TIME: Duration = Duration::from_secs(10);
 /// Longest pause, and that if the peer has too many keys.
@@ -136,7 +136,7 @@ impl<'a> Reader<'a> {
                 }
             }
             // A resumed watch would miss writes if the peer's store was restored meanwhile. A certificate request is written once.
-            FeedEvent::Interrupted { .. } if self.listed.is_none() => return Some(self.end(RETRY_INTERVAL)),
+            FeedEvent::Interrupted { .. } if self.listed.is_none() => return Some(self.end(SHORTEST_PAUSE)),
             FeedEvent::TooManyKeys { .. } => return Some(self.end(RELIST_INTERVAL)),
             FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. } => {}
         }
@@ -177,7 +177,7 @@ mod tests {
     fn a_peer_that_ends_each_watch_is_listed_less_and_less_often() {
         let after_short_watch = |last: &Duration| Some(next_pause(*last, Duration::ZERO));
         let pauses: Vec<_> =
-            std::iter::successors(Some(RETRY_INTERVAL), after_short_watch).take(12).collect();
+            std::iter::successors(Some(SHORTEST_PAUSE), after_short_watch).take(12).collect();
         assert!(pauses.is_sorted() && pauses[10..] == [RELIST_INTERVAL; 2], "{pauses:?}");
         assert_eq!(next_pause(RELIST_INTERVAL, STABLE_TIME), Duration::ZERO);
     }

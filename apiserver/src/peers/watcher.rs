@@ -37,7 +37,7 @@ use super::mirror::Mirror;
 use super::pace::{PROBE_INTERVAL, Pace};
 use super::state::{Outage, PeerState, Phase};
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two lists of a peer that has more records than the limit.
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
 /// The watcher needs memory for each key of a peer, whether it is copied or not. Twice the limits of all kinds.
@@ -131,7 +131,7 @@ impl PeerWatcher {
                     self.set_phase(Phase::Connecting { waiting_for });
                 }
             }
-            sleep(RETRY_INTERVAL).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 
@@ -198,7 +198,7 @@ impl PeerWatcher {
         let mut records = PeerRecords::new(Mirror::new(rules.borrow_and_update().clone()), config);
         let mut feed =
             self.peer_store.feed_with_limit(STATE_PREFIX, MAX_RECORDS, self.pace.progress_interval());
-        let mut ticks = interval(RETRY_INTERVAL);
+        let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut config_read, started) = (Instant::now(), Instant::now());
         self.set_phase(Phase::Syncing { waiting_for: "the list of its records".to_owned() });

@@ -7,15 +7,12 @@
 use std::time::{Duration, SystemTime};
 
 use landbridge_daemon::chain;
-use landbridge_kvstore_client::{ClientError, FeedEvent, KvClient};
+use landbridge_kvstore_client::{Backoff, ClientError, FeedEvent, KvClient};
 use landbridge_kvstore_schema::certificate_authority_key;
 use tokio::time::sleep;
 use tracing::{error, info};
 
 use crate::pki::{AuthorityFiles, Pki, PkiError, SealError};
-
-/// Pause after a new CA could not be used.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a replica cannot use a new CA.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +72,7 @@ pub(crate) async fn follow(pki: &Pki, store: &KvClient) {
             continue;
         }
         let mut is_failing = false;
+        let mut backoff = Backoff::default();
         while let Err(error) = receive(pki, store, SystemTime::now()).await {
             if !is_failing {
                 error!(
@@ -84,7 +82,7 @@ pub(crate) async fn follow(pki: &Pki, store: &KvClient) {
                 );
             }
             is_failing = true;
-            sleep(RETRY_INTERVAL).await;
+            sleep(backoff.failed()).await;
         }
     }
 }

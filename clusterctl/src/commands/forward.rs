@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{fs, path};
 
 use anyhow::{Context as _, bail};
+use axum::serve::Listener;
 use clap::Args;
 use landbridge_output::{eprintln, escaped, print_line};
 use tokio::io::copy_bidirectional;
@@ -21,8 +22,6 @@ use crate::runtime;
 
 /// Connections at the same time. Further ones wait.
 const MAX_CONNECTIONS: usize = 100;
-/// Pause after a failure to accept a connection, such as for lack of file descriptors.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Forward the flow relay of a cluster to a Unix socket on this machine, for Hubble's command line
 ///
@@ -67,14 +66,14 @@ impl Forward {
             let unreachable = || format!("cluster {} does not respond at {}", context.name, context.access);
             drop(target.connect().await.with_context(unreachable)?);
             remove_unused(&socket)?;
-            let listener = listen(&socket).with_context(|| format!("cannot create the socket {shown}"))?;
+            let mut listener = listen(&socket).with_context(|| format!("cannot create the socket {shown}"))?;
             let _socket = Socket(&socket);
             print_line(format_args!(
                 "forwarding {} to unix://{shown}, until Ctrl-C",
                 escaped(&context.name)
             ))?;
             tokio::select! {
-                never = forward(&listener, &target, &context.access) => never,
+                never = forward(&mut listener, &target, &context.access) => never,
                 () = ended => Ok(()),
             }
         })
@@ -123,17 +122,13 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Forwards connections. Never returns.
-async fn forward(listener: &UnixListener, target: &Target, access: &Access) -> ! {
+async fn forward(listener: &mut UnixListener, target: &Target, access: &Access) -> ! {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                Ok((client, _)) => drop(connections.spawn(serve(client, target.clone(), access.clone()))),
-                Err(error) => {
-                    eprintln!("cannot accept a connection, retrying: {error}");
-                    sleep(RETRY_INTERVAL).await;
-                }
-            },
+            (client, _) = Listener::accept(listener), if connections.len() < MAX_CONNECTIONS => {
+                connections.spawn(serve(client, target.clone(), access.clone()));
+            }
             Some(_) = connections.join_next() => {}
         }
     }

@@ -18,6 +18,28 @@ pub(crate) fn delay(failures: u32, random: f64) -> Duration {
     whole.mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)
 }
 
+/// The pauses between attempts at something that fails: from 0.1 s, doubling up to 5 s, with jitter.
+#[derive(Debug, Default)]
+pub struct Backoff {
+    failures: u32,
+}
+
+impl Backoff {
+    /// Counts a failure, and returns the pause before the next attempt.
+    pub fn failed(&mut self) -> Duration {
+        self.failures = self.failures.saturating_add(1);
+        delay(self.failures, fastrand::f64())
+    }
+
+    /// Returns the pause after a failure. After a success it returns `None`, and begins with short pauses again.
+    pub fn after(&mut self, has_succeeded: bool) -> Option<Duration> {
+        if has_succeeded {
+            self.failures = 0;
+        }
+        (!has_succeeded).then(|| self.failed())
+    }
+}
+
 /// The selected endpoint, and when to connect to it. There is no delay until all endpoints have been tried.
 #[derive(Debug)]
 pub(crate) struct Rotation {
@@ -71,6 +93,14 @@ mod tests {
         assert_eq!(delay(3, 1.0), Duration::from_millis(400));
         assert_eq!(delay(u32::MAX, 0.0), Duration::from_millis(2500));
         assert_eq!(delay(u32::MAX, 1.0), Duration::from_secs(5));
+    }
+
+    #[test]
+    fn a_success_resets_the_pause() {
+        let mut backoff = Backoff::default();
+        assert!((0..10).map(|_| backoff.failed()).last() >= Some(LONGEST / 2));
+        assert_eq!(backoff.after(true), None);
+        assert!(backoff.after(false).is_some_and(|pause| pause <= FIRST));
     }
 
     #[test]

@@ -32,6 +32,7 @@ mod options;
 mod page;
 mod request;
 
+pub use backoff::Backoff;
 pub use call::Call;
 pub use client::KvClient;
 pub use error::ClientError;

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context as _;
 use landbridge_api::invites::join_server::JoinServer;
 use landbridge_daemon::mutual_tls::{ServerFiles, accept};
+use landbridge_kvstore_client::Backoff;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -19,8 +20,6 @@ use crate::store::has_record;
 
 /// How often invites are checked for their expiry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a failure, for example if the port is in use.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A description of a cluster has a few addresses for each node.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Connections at the same time. An invited cluster needs one.
@@ -37,6 +36,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves invited clusters until the future is dropped.
 pub async fn serve_invited(context: Arc<AdminContext>) {
+    let mut backoff = Backoff::default();
     loop {
         wait_for_invites(&context, true).await;
         let served = tokio::select! {
@@ -45,7 +45,7 @@ pub async fn serve_invited(context: Arc<AdminContext>) {
         };
         if let Err(error) = served {
             warn!(error = format!("{error:#}"), "cannot serve invited clusters");
-            sleep(RETRY_INTERVAL).await;
+            sleep(backoff.failed()).await;
         }
     }
 }
