@@ -80,8 +80,8 @@ impl FromStr for AddressRange {
 /// of the network, and without the broadcast address of IPv4.
 fn usable<A: Family>(cidr: Prefix<A>) -> (IpAddr, IpAddr) {
     let host_bits = A::MAX_LEN - cidr.len();
-    let (first, hosts) = (cidr.network().number(), u128::MAX.checked_shr(128 - u32::from(host_bits)));
-    let last = first | hosts.unwrap_or_default();
+    let first = cidr.network().number();
+    let last = first | cidr.last_host();
     let has_network = host_bits > 1;
     let is_ipv4 = A::MAX_LEN == Ipv4Addr::MAX_LEN;
     let end = |number| A::from_number(number).expect("the number is in the CIDR").into();

@@ -1,4 +1,4 @@
-//! IP addresses and CIDRs, in the spelling of Go.
+//! IP addresses and CIDRs, in the spelling of Go. The crate `ipnet` does the arithmetic.
 
 use std::fmt;
 use std::hash::Hash;
@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::excerpt::Excerpt;
 
@@ -42,8 +43,7 @@ impl Family for Ipv4Addr {
     const NAME: &'static str = "IPv4";
 
     fn network(self, len: u8) -> Self {
-        let host_bits = u32::from(Self::MAX_LEN.saturating_sub(len));
-        Self::from_bits(self.to_bits() & u32::MAX.checked_shl(host_bits).unwrap_or(0))
+        Ipv4Net::new(self, len).map_or(self, |cidr| cidr.network())
     }
 
     fn number(self) -> u128 {
@@ -60,8 +60,7 @@ impl Family for Ipv6Addr {
     const NAME: &'static str = "IPv6";
 
     fn network(self, len: u8) -> Self {
-        let host_bits = u32::from(Self::MAX_LEN.saturating_sub(len));
-        Self::from_bits(self.to_bits() & u128::MAX.checked_shl(host_bits).unwrap_or(0))
+        Ipv6Net::new(self, len).map_or(self, |cidr| cidr.network())
     }
 
     fn number(self) -> u128 {
@@ -129,9 +128,24 @@ impl<A: Family> Prefix<A> {
         address.network(self.len) == self.network
     }
 
+    /// The highest host number, such as 255 in an IPv4 /24.
+    pub fn last_host(&self) -> u128 {
+        match self.net().hostmask() {
+            IpAddr::V4(mask) => mask.number(),
+            IpAddr::V6(mask) => mask.number(),
+        }
+    }
+
+    fn net(&self) -> IpNet {
+        IpNet::new_assert(self.network.into(), self.len)
+    }
+
     /// The network mask in base64, 4 or 16 bytes, as Go's `encoding/json` writes a `net.IPMask`.
     pub(crate) fn base64_mask(&self) -> String {
-        STANDARD.encode(mask(self.len, A::MAX_LEN))
+        match self.net().netmask() {
+            IpAddr::V4(mask) => STANDARD.encode(mask.octets()),
+            IpAddr::V6(mask) => STANDARD.encode(mask.octets()),
+        }
     }
 
     /// Parses an address and a mask in Go's form. Clears the host bits.
@@ -140,17 +154,15 @@ impl<A: Family> Prefix<A> {
     /// [`InvalidPrefix`] if the mask has the length of the other family or is not contiguous, or like
     /// [`Prefix::containing`].
     pub(crate) fn from_base64_mask(address: A, base64: &str) -> Result<Self, InvalidPrefix> {
-        let bytes = STANDARD.decode(base64).ok();
-        let len = (0..=A::MAX_LEN).find(|len| bytes.as_ref() == Some(&mask(*len, A::MAX_LEN)));
+        let bytes = STANDARD.decode(base64).unwrap_or_default();
+        let mask = match address.into() {
+            IpAddr::V4(_) => <[u8; 4]>::try_from(bytes).map(IpAddr::from),
+            IpAddr::V6(_) => <[u8; 16]>::try_from(bytes).map(IpAddr::from),
+        };
+        let len = mask.ok().and_then(|mask| ipnet::ip_mask_to_prefix(mask).ok());
         let invalid = || InvalidPrefix::new(&format!("{address} with mask {}", Excerpt::new(base64)));
         Self::containing(address, len.ok_or_else(invalid)?)
     }
-}
-
-/// A network mask of `bits` bits with the first `len` set.
-fn mask(len: u8, bits: u8) -> Vec<u8> {
-    let set_in_byte = |index: u8| u32::from(len.saturating_sub(index * 8).min(8));
-    (0..bits / 8).map(|index| !0xff_u8.checked_shr(set_in_byte(index)).unwrap_or(0)).collect()
 }
 
 impl<A: Family> fmt::Display for Prefix<A> {

@@ -51,14 +51,8 @@ impl Item for IpAddr {
 impl<A: Family> Item for Prefix<A> {
     fn span(self) -> (u128, u128) {
         let first = self.network().number();
-        (first, first | last_host(self))
+        (first, first | self.last_host())
     }
-}
-
-/// Returns the highest host number in a CIDR, such as 255 in an IPv4 /24.
-pub(super) fn last_host<A: Family>(cidr: Prefix<A>) -> u128 {
-    let host_bits = u32::from(A::MAX_LEN - cidr.len());
-    1_u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1)
 }
 
 /// Assigned items with their owners. No two of them overlap.

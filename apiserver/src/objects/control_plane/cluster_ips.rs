@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{Family, NamespacedName, Prefix};
 
-use super::allocator::{Allocator, Item, last_host};
+use super::allocator::{Allocator, Item};
 use crate::objects::{ClusterIps, Objects, RequestedAddress, Service, update_all};
 
 /// Assigns a cluster IP to each service that needs one. Returns those that were chosen here.
@@ -111,7 +111,7 @@ fn reserve<A: Family + Item>(
 /// addresses (KEP-3070).
 fn usable_addresses<A: Family>(cidr: Prefix<A>) -> impl Iterator<Item = A> {
     let first = cidr.network().number();
-    let size = last_host(cidr).saturating_add(1);
+    let size = cidr.last_host().saturating_add(1);
     let static_size = (size / 16).clamp(16, 256).min(size);
     let address = move |host: u128| A::from_number(first.checked_add(host)?);
     let hosts = (static_size..size).chain(0..static_size);
@@ -121,7 +121,7 @@ fn usable_addresses<A: Family>(cidr: Prefix<A>) -> impl Iterator<Item = A> {
 /// Excludes the network address, and the broadcast address of IPv4. A CIDR of one or two addresses has
 /// neither.
 fn is_usable<A: Family>(cidr: Prefix<A>, address: A) -> bool {
-    let last = last_host(cidr);
+    let last = cidr.last_host();
     let host = address.number() & last;
     let has_broadcast = matches!(address.into(), IpAddr::V4(_));
     cidr.contains(address) && (last <= 1 || (host != 0 && !(has_broadcast && host == last)))
