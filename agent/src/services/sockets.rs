@@ -8,7 +8,6 @@
 
 mod diagnosis;
 mod listening;
-mod message;
 
 use std::future::pending;
 use std::path::PathBuf;
@@ -26,8 +25,7 @@ use tracing::{debug, info, warn};
 
 pub(crate) use self::listening::{Listening, listening};
 
-use self::diagnosis::Diagnosis;
-use self::message::{ConnectedSocket, SocketName, TCP, UDP};
+use self::diagnosis::{Diagnosis, Socket, TCP, UDP};
 use crate::datapath::view::{NodeView, QueryError, ServiceConnection};
 use crate::host::network_namespace;
 
@@ -49,7 +47,7 @@ struct Namespace {
 
 /// A socket that called a service and is connected to a backend.
 struct TranslatedSocket {
-    name: SocketName,
+    socket: Socket,
     translation: SocketTranslation,
 }
 
@@ -109,18 +107,18 @@ impl SocketTerminator {
 
 impl TranslatedSocket {
     /// Returns a socket that was translated and is still connected to the backend of that translation.
-    fn new(socket: ConnectedSocket, connected: &ConnectedSockets) -> Option<Self> {
-        let ConnectedSocket { name, peer, peer_port } = socket;
+    fn new(socket: Socket, connected: &ConnectedSockets) -> Option<Self> {
         let translation = connected
-            .translation(name.cookie())
+            .translation(socket.cookie())
             .inspect_err(|error| warn!(error = chain(error), "socket not checked"))
             .ok()??;
-        let is_current = (peer, peer_port) == (translation.backend, translation.backend_port);
-        is_current.then_some(Self { name, translation })
+        let peer = (socket.id.destination_address.into(), socket.id.destination_port.to_be_bytes());
+        let is_current = peer == (translation.backend, translation.backend_port);
+        is_current.then_some(Self { socket, translation })
     }
 
     const fn connection(&self) -> ServiceConnection {
-        ServiceConnection { protocol: self.name.protocol, translation: self.translation }
+        ServiceConnection { protocol: self.socket.protocol, translation: self.translation }
     }
 }
 
@@ -162,7 +160,7 @@ fn terminate(namespaces: &[Namespace], stale: &[bool]) -> usize {
         .flat_map(|namespace| namespace.sockets.iter().map(move |socket| (&namespace.diagnosis, socket)));
     let stale = sockets.zip(stale).filter(|(_, is_stale)| **is_stale).map(|(socket, _)| socket);
     let terminated = stale.filter(|(diagnosis, socket)| {
-        diagnosis.destroy(&socket.name).unwrap_or_else(|error| {
+        diagnosis.destroy(&socket.socket).unwrap_or_else(|error| {
             warn!(backend = ?socket.translation.backend, error = chain(&error), "socket not terminated");
             false
         })

@@ -1,15 +1,20 @@
-//! Lists and destroys the sockets of one network namespace.
+//! Lists and destroys the sockets of one network namespace, with the kernel's `sock_diag` interface.
 
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
+use netlink_packet_sock_diag::{AF_INET, AF_INET6, SockDiagDestroy, SockDiagMessage};
+use rtnetlink::packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
+};
 use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, recv, sendto, socket};
 
-use super::message::{self, ConnectedSocket, FAMILY_IPV4, FAMILY_IPV6, Reply, SocketName, TCP, UDP};
+pub(super) use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 
 /// The kernel replies at once, or not at all.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,6 +24,29 @@ const BUFFER_LEN: usize = 1 << 16;
 /// A `sock_diag` connection in the network namespace of the thread that opened it.
 pub(super) struct Diagnosis(OwnedFd);
 
+/// A socket, as the kernel identifies it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Socket {
+    /// IP protocol number.
+    pub(super) protocol: u8,
+    pub(super) id: SocketId,
+}
+
+impl Socket {
+    /// Returns the socket cookie, by which BPF programs identify the socket. Its lower half comes first.
+    pub(super) fn cookie(&self) -> u64 {
+        let halves = self.id.cookie.as_chunks().0;
+        halves.iter().rev().fold(0, |cookie, half| cookie << 32 | u64::from(u32::from_ne_bytes(*half)))
+    }
+
+    fn message(&self, states: StateFlags) -> SockDiagMessage {
+        let Self { protocol, id: socket_id } = self.clone();
+        let family = if socket_id.source_address.is_ipv4() { AF_INET } else { AF_INET6 };
+        let extensions = ExtensionFlags::empty();
+        SockDiagMessage::InetRequest(InetRequest { family, protocol, extensions, states, socket_id })
+    }
+}
+
 impl Diagnosis {
     pub(super) fn open() -> io::Result<Self> {
         let socket = socket(AddressFamily::NETLINK, SocketType::RAW, Some(SOCK_DIAG))?;
@@ -26,57 +54,64 @@ impl Diagnosis {
         Ok(Self(socket))
     }
 
-    /// Lists all connected TCP and UDP sockets.
-    pub(super) fn connected_sockets(&self) -> io::Result<Vec<ConnectedSocket>> {
-        let mut found = Vec::new();
-        for family in [FAMILY_IPV4, FAMILY_IPV6] {
-            for protocol in [TCP, UDP] {
-                self.request(&message::list(family, protocol), protocol, |socket| found.push(socket))?;
-            }
-        }
-        Ok(found)
+    /// Lists all TCP and UDP sockets that have a peer.
+    pub(super) fn connected_sockets(&self) -> io::Result<Vec<Socket>> {
+        let tcp = StateFlags::all() - StateFlags::TIME_WAIT - StateFlags::CLOSE - StateFlags::LISTEN;
+        Ok([self.list(TCP, &tcp)?, self.list(UDP, &StateFlags::ESTABLISHED)?].concat())
     }
 
     /// Lists the local addresses and ports of all sockets that accept connections or datagrams of any sender.
     pub(super) fn listening_sockets(&self, protocol: u8) -> io::Result<Vec<(IpAddr, u16)>> {
-        let mut found = Vec::new();
-        for family in [FAMILY_IPV4, FAMILY_IPV6] {
-            self.request(&message::list_listening(family, protocol), protocol, |socket| {
-                let (address, port) = socket.name.local();
-                found.push((address.into(), port));
-            })?;
-        }
-        Ok(found)
+        // A UDP socket without a peer has the state closed.
+        let state = if protocol == TCP { StateFlags::LISTEN } else { StateFlags::CLOSE };
+        let sockets = self.list(protocol, &state)?.into_iter();
+        Ok(sockets.map(|Socket { id, .. }| (id.source_address.to_canonical(), id.source_port)).collect())
     }
 
     /// Destroys a socket. Its process gets the error `ECONNABORTED`. Returns false if the socket no longer
     /// exists.
-    pub(super) fn destroy(&self, name: &SocketName) -> io::Result<bool> {
-        match self.request(&message::destroy(name), name.protocol, |_| ()) {
-            Ok(()) => Ok(true),
+    pub(super) fn destroy(&self, socket: &Socket) -> io::Result<bool> {
+        match self.request(SockDiagDestroy::new(socket.message(StateFlags::all())), NLM_F_ACK) {
+            Ok(_) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    fn request(
-        &self,
-        request: &[u8],
-        protocol: u8,
-        mut found: impl FnMut(ConnectedSocket),
-    ) -> io::Result<()> {
-        sendto(&self.0, request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    fn list(&self, protocol: u8, states: &StateFlags) -> io::Result<Vec<Socket>> {
+        let mut found = Vec::new();
+        for id in [SocketId::new_v4(), SocketId::new_v6()] {
+            let request = Socket { protocol, id }.message(StateFlags::from_bits_retain(states.bits()));
+            found.extend(self.request(request, NLM_F_DUMP)?.into_iter().map(|id| Socket { protocol, id }));
+        }
+        Ok(found)
+    }
+
+    /// Sends a request, and returns the sockets in its replies.
+    fn request(&self, request: impl NetlinkSerializable, flags: u16) -> io::Result<Vec<SocketId>> {
+        let mut request =
+            NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(request));
+        request.header.flags = NLM_F_REQUEST | flags;
+        request.finalize();
         let mut buffer = vec![0; BUFFER_LEN];
+        request.serialize(&mut buffer);
+        sendto(&self.0, &buffer[..request.buffer_len()], SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+        let mut found = Vec::new();
         loop {
             let (_, len) = recv(&self.0, &mut buffer[..], RecvFlags::empty())?;
             let mut rest = buffer.get(..len).unwrap_or_default();
-            while let Some((reply, next)) = message::read(rest, protocol) {
-                match reply {
-                    Reply::Done => return Ok(()),
-                    Reply::Error(number) => return Err(io::Error::from_raw_os_error(number)),
-                    Reply::Socket(socket) => socket.into_iter().for_each(&mut found),
+            while !rest.is_empty() {
+                let reply = NetlinkMessage::<SockDiagMessage>::deserialize(rest).map_err(io::Error::other)?;
+                rest = rest.get((reply.header.length as usize).next_multiple_of(4)..).unwrap_or_default();
+                match reply.payload {
+                    NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(socket)) => {
+                        found.push(socket.header.socket_id);
+                    }
+                    NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
+                    // Without a code, an error is the acknowledgement.
+                    NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(found),
+                    _ => {}
                 }
-                rest = next;
             }
         }
     }

@@ -9,8 +9,7 @@ use std::thread;
 use landbridge_daemon::chain;
 use tracing::debug;
 
-use super::diagnosis::Diagnosis;
-use super::message::{TCP, UDP};
+use super::diagnosis::{Diagnosis, TCP, UDP};
 use crate::host::network_namespace;
 
 /// Whether connections from other hosts find a process.
