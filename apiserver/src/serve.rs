@@ -182,10 +182,6 @@ impl Apiserver {
         })
     }
 
-    pub fn store_addr(&self) -> SocketAddr {
-        self.store.local_addr()
-    }
-
     /// Addresses of /healthz, /readyz and /metrics.
     pub fn status_addresses(&self) -> &[SocketAddr] {
         &self.status_addresses

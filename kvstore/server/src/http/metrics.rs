@@ -1,4 +1,7 @@
 //! `/metrics`: Prometheus text format, with the metric names of etcd's dashboards and alerts.
+//!
+//! The crate `prometheus-client` cannot write them: it adds `_total` to the name of each counter, and etcd has counters such as
+//! `etcd_server_health_success`.
 
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
