@@ -3,7 +3,6 @@
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream as BlockingStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use std::{fs, path};
 
 use anyhow::{Context as _, bail};
@@ -14,7 +13,6 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 
 use crate::client::admin::{Connection, Target};
 use crate::client::contexts::{Access, Contexts};
@@ -66,7 +64,8 @@ impl Forward {
             let unreachable = || format!("cluster {} does not respond at {}", context.name, context.access);
             drop(target.connect().await.with_context(unreachable)?);
             remove_unused(&socket)?;
-            let mut listener = listen(&socket).with_context(|| format!("cannot create the socket {shown}"))?;
+            let mut listener =
+                listen(&socket).with_context(|| format!("cannot create the socket {shown}"))?;
             let _socket = Socket(&socket);
             print_line(format_args!(
                 "forwarding {} to unix://{shown}, until Ctrl-C",
