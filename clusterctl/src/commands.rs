@@ -4,6 +4,7 @@ pub(crate) mod bpf;
 pub(crate) mod certs;
 pub(crate) mod check;
 pub(crate) mod connect;
+pub(crate) mod demo;
 pub(crate) mod disconnect;
 pub(crate) mod drain;
 pub(crate) mod drill;

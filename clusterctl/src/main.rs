@@ -1,4 +1,4 @@
-//! The command line of Landbridge. Each subcommand has a file of its own; `demo` is a crate.
+//! The command line of Landbridge. Each subcommand has a file of its own.
 
 // Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
 
@@ -13,16 +13,13 @@ use std::process::ExitCode;
 use std::{env, fmt};
 
 use anyhow::Context as _;
-use clap::builder::FalseyValueParser;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::CompleteEnv;
-use landbridge_output::{
-    ColorChoice, Tone, disable_pager, eprintln, escaped_lines, is_closed_pipe, use_ascii,
-};
+use landbridge_output::{OutputArgs, print_error};
 
 use crate::commands::{
-    bpf, certs, check, connect, disconnect, drain, drill, events, forward, install, invite, man_pages, nodes,
-    observe, peers, policy, prune, replace_ca, report, services, status, top, ui, why,
+    bpf, certs, check, connect, demo, disconnect, drain, drill, events, forward, install, invite, man_pages,
+    nodes, observe, peers, policy, prune, replace_ca, report, services, status, top, ui, why,
 };
 use crate::terminal::completion;
 
@@ -30,23 +27,8 @@ use crate::terminal::completion;
 #[derive(Parser)]
 #[command(name = "clusterctl", version, long_version = LONG_VERSION, after_help = EXAMPLES)]
 struct Args {
-    /// Use colours
-    #[arg(
-        long,
-        global = true,
-        env = "CLUSTERCTL_COLOR",
-        value_enum,
-        default_value_t,
-        value_name = "WHEN",
-        hide_short_help = true
-    )]
-    color: ColorChoice,
-    /// Print words instead of symbols
-    #[arg(long, global = true, env = "CLUSTERCTL_ASCII", value_parser = FalseyValueParser::new(), hide_short_help = true)]
-    ascii: bool,
-    /// Print long results directly, instead of with $PAGER
-    #[arg(long, global = true, env = "CLUSTERCTL_NO_PAGER", value_parser = FalseyValueParser::new(), hide_short_help = true)]
-    no_pager: bool,
+    #[command(flatten)]
+    output: OutputArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -110,7 +92,7 @@ enum Command {
     Install(install::Install),
     Upgrade(install::Upgrade),
     Uninstall(install::Uninstall),
-    Demo(landbridge_demo::Demo),
+    Demo(demo::Demo),
     #[command(hide = true)]
     ManPages(man_pages::ManPages),
 }
@@ -145,10 +127,7 @@ fn main() -> ExitCode {
     let outcome = completion::answer_kubectl(&mut Args::command())
         .and_then(|is_completion| if is_completion { Ok(ExitCode::SUCCESS) } else { parse().run() });
     outcome.unwrap_or_else(|error| {
-        if !is_closed_pipe(&error) {
-            // Errors contain text from clusters and programs.
-            eprintln!("{}: {}", Tone::Bad.paint("error"), escaped_lines(&format!("{error:#}")));
-        }
+        print_error(&error);
         if error.is::<TimedOut>() { ExitCode::from(TIMED_OUT) } else { ExitCode::FAILURE }
     })
 }
@@ -166,13 +145,7 @@ fn parse() -> Args {
 
 impl Args {
     fn run(self) -> anyhow::Result<ExitCode> {
-        self.color.apply();
-        if self.ascii {
-            use_ascii();
-        }
-        if self.no_pager {
-            disable_pager();
-        }
+        self.output.apply();
         match self.command {
             Command::Status(status) => status.run(),
             Command::Why(why) => why.run(),
@@ -203,7 +176,7 @@ impl Args {
             Command::Install(install) => install.run().map(|()| ExitCode::SUCCESS),
             Command::Upgrade(upgrade) => upgrade.run().map(|()| ExitCode::SUCCESS),
             Command::Uninstall(uninstall) => uninstall.run().map(|()| ExitCode::SUCCESS),
-            Command::Demo(demo) => demo.run(),
+            Command::Demo(demo) => demo.run(&self.output).map(|never| match never {}),
             Command::ManPages(man_pages) => man_pages.run(),
         }
     }

@@ -22,9 +22,15 @@ pub(crate) fn with_cargo_environment(program: &Path) -> Command {
     command
 }
 
-/// The programs of a cluster, and the command line.
-pub(crate) const PROGRAMS: [&str; 5] =
-    ["clusterctl", "landbridge-agent", "landbridge-apiserver", "landbridge-cni", "landbridge-kvstore"];
+/// The programs of a cluster, the command line, and the demo.
+pub(crate) const PROGRAMS: [&str; 6] = [
+    "clusterctl",
+    "landbridge-agent",
+    "landbridge-apiserver",
+    "landbridge-cni",
+    "landbridge-demo",
+    "landbridge-kvstore",
+];
 
 /// Builds programs for this machine, in the build that tests use.
 ///

@@ -1,4 +1,4 @@
-//! `cargo xtask lab`: runs `clusterctl demo` from the source tree, a real Kubernetes, or another kernel.
+//! `cargo xtask lab`: labs of network namespaces, a real Kubernetes, or another kernel.
 
 use std::{
     ffi::OsString,
@@ -13,17 +13,21 @@ use crate::{
     workspace,
 };
 
-/// Run `clusterctl demo` from the source tree, a real Kubernetes, or a command under another kernel
+/// Build hosts as network namespaces, run a real Kubernetes, or run a command under another kernel
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// `kubernetes` with its options, `kernel` with a series and a command, or arguments of `clusterctl demo`
+    /// `kubernetes` with its options, `kernel` with a series and a command, or a command that `cargo xtask lab help` lists
     #[arg(value_name = "ARGS", trailing_var_arg = true, allow_hyphen_values = true)]
     rest: Vec<OsString>,
 }
 
 const EXAMPLES: &str = "\
 Examples:
+  # Build hosts without Landbridge, and watch the packets of one
+  cargo xtask lab create --clusters 3 --nodes 1
+  cargo xtask lab capture a1
+
   # Run a Kubernetes cluster with Landbridge until Ctrl-C
   cargo xtask lab kubernetes
 
@@ -47,7 +51,7 @@ pub(crate) fn run(Args { rest }: Args) -> anyhow::Result<ExitCode> {
                 Linux::parse(&series).map_err(|known| anyhow!("there is no kernel {series:?}: {known}"))?;
             (Some(Extra::Guest(linux)), GUEST, arguments.to_vec())
         }
-        _ => (None, "clusterctl", [vec!["demo".into()], rest].concat()),
+        _ => (None, "landbridge-demo", rest),
     };
     setup::install(extra.as_slice())?;
     cargo::build_programs(&[&cargo::PROGRAMS[..], &[program]].concat())?;

@@ -1,7 +1,7 @@
 //! Prints results: tables for people, JSON and YAML for programs.
 //!
 //! `clusterctl` and the demo use it. Results go to standard output, errors and hints to standard error. Colours appear only
-//! on a terminal, see [`ColorChoice`]. Text from clusters and programs has to pass through [`escaped`] first, because it may
+//! on a terminal, see [`OutputArgs`]. Text from clusters and programs has to pass through [`escaped`] first, because it may
 //! contain characters that control the terminal.
 
 mod format;
@@ -17,7 +17,8 @@ use std::{env, fmt};
 use anstream::AutoStream;
 use anstyle::{AnsiColor, Style};
 use anyhow::Context;
-use clap::ValueEnum;
+use clap::builder::FalseyValueParser;
+use clap::{Args, ValueEnum};
 
 /// As in the standard library, but removes colours if standard error is no terminal.
 pub use anstream::eprintln;
@@ -28,9 +29,31 @@ pub use crate::pager::{disable_pager, print_paged};
 pub use crate::table::{print_table, table};
 pub use crate::template::Template;
 
-/// When to use colours, for a flag `--color`.
+// The flags for all commands. A doc comment would become the description of the program.
+#[derive(Args, Debug)]
+pub struct OutputArgs {
+    /// Use colours
+    #[arg(
+        long,
+        global = true,
+        env = "CLUSTERCTL_COLOR",
+        value_enum,
+        default_value_t,
+        value_name = "WHEN",
+        hide_short_help = true
+    )]
+    color: ColorChoice,
+    /// Print words instead of symbols
+    #[arg(long, global = true, env = "CLUSTERCTL_ASCII", value_parser = FalseyValueParser::new(), hide_short_help = true)]
+    ascii: bool,
+    /// Print long results directly, instead of with $PAGER
+    #[arg(long, global = true, env = "CLUSTERCTL_NO_PAGER", value_parser = FalseyValueParser::new(), hide_short_help = true)]
+    no_pager: bool,
+}
+
+/// When to use colours.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum ColorChoice {
+enum ColorChoice {
     /// On a terminal, unless `NO_COLOR` is set
     #[default]
     Auto,
@@ -38,15 +61,30 @@ pub enum ColorChoice {
     Never,
 }
 
-impl ColorChoice {
-    /// Applies the choice to everything that this program prints.
-    pub fn apply(self) {
-        match self {
-            Self::Auto => anstream::ColorChoice::Auto,
-            Self::Always => anstream::ColorChoice::Always,
-            Self::Never => anstream::ColorChoice::Never,
+impl OutputArgs {
+    /// Applies the flags to everything that this program prints.
+    pub fn apply(&self) {
+        match self.color {
+            ColorChoice::Auto => anstream::ColorChoice::Auto,
+            ColorChoice::Always => anstream::ColorChoice::Always,
+            ColorChoice::Never => anstream::ColorChoice::Never,
         }
         .write_global();
+        IS_ASCII.store(self.ascii, Ordering::Relaxed);
+        if self.no_pager {
+            disable_pager();
+        }
+    }
+
+    /// Returns the environment variables that give another program the same flags.
+    pub fn variables(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let variables = [
+            (self.color == ColorChoice::Always, ("CLUSTERCTL_COLOR", "always")),
+            (self.color == ColorChoice::Never, ("CLUSTERCTL_COLOR", "never")),
+            (self.ascii, ("CLUSTERCTL_ASCII", "1")),
+            (self.no_pager, ("CLUSTERCTL_NO_PAGER", "1")),
+        ];
+        variables.into_iter().filter_map(|(is_set, variable)| is_set.then_some(variable))
     }
 }
 
@@ -57,6 +95,14 @@ impl ColorChoice {
 pub fn print_line(line: impl fmt::Display) -> anyhow::Result<()> {
     let mut stdout = AutoStream::auto(io::stdout().lock());
     writeln!(stdout, "{line}").and_then(|()| stdout.flush()).context("cannot write to standard output")
+}
+
+/// Prints the error that ends a program, unless [`is_closed_pipe`].
+pub fn print_error(error: &anyhow::Error) {
+    if !is_closed_pipe(error) {
+        // Errors contain text from clusters and programs.
+        eprintln!("{}: {}", Tone::Bad.paint("error"), escaped_lines(&format!("{error:#}")));
+    }
 }
 
 /// Clears the terminal, so that the next output replaces the former one. Does nothing without a terminal.
@@ -130,7 +176,7 @@ pub fn strip_colors(text: &str) -> String {
     anstream::adapter::strip_str(text).to_string()
 }
 
-/// The symbol in front of a result line. Becomes a word if the locale is not UTF-8, or after [`use_ascii`].
+/// The symbol in front of a result line. Becomes a word if the locale is not UTF-8, or with `--ascii`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
     /// ✓ or `ok`
@@ -154,11 +200,6 @@ impl fmt::Display for Mark {
 }
 
 static IS_ASCII: AtomicBool = AtomicBool::new(false);
-
-/// Makes each [`Mark`] a word, for a flag `--ascii`.
-pub fn use_ascii() {
-    IS_ASCII.store(true, Ordering::Relaxed);
-}
 
 /// Whether the locale is UTF-8. The first variable that is set decides (POSIX, "Environment Variables").
 fn has_unicode() -> bool {

@@ -29,6 +29,10 @@ const LOCAL: &str = "local";
 
 const CONFIG_VARIABLE: &str = "CLUSTERCTL_CONFIG";
 
+/// `clusterctl demo up` puts its configuration here, into a folder with the name of its lab.
+const LABS: &str = "/run/landbridge/lab";
+const LAB_VARIABLE: &str = "CLUSTERCTL_LAB";
+
 /// The flags that select the files with the names of clusters.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Contexts {
@@ -247,8 +251,12 @@ impl Contexts {
         if self.config.is_some() || self.kubeconfig.is_some() {
             return Ok(None);
         }
-        let path = landbridge_demo::running_clusters()?;
-        path.map(|path| read(&path).map(|config| (path, config))).transpose()
+        let lab = env::var_os(LAB_VARIABLE).unwrap_or_else(|| "demo".into());
+        let path = Path::new(LABS).join(lab).join("clusterctl.yaml");
+        if !fs::exists(&path).context("cannot look for the clusters of `demo up`")? {
+            return Ok(None);
+        }
+        Ok(Some((path.clone(), read(&path)?)))
     }
 }
 

@@ -8,7 +8,6 @@ mod drill;
 mod forward;
 mod install;
 mod journeys;
-mod load;
 mod many_clusters;
 mod preconditions;
 mod publish;

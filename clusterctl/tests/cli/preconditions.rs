@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use landbridge_lab::requirement::{Requirement, met};
@@ -34,8 +35,11 @@ fn without_root_the_error_names_sudo() {
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let copy = folder.path().join("clusterctl");
     fs::copy(CLUSTERCTL, &copy).unwrap();
-    let error = error_line(Command::new(&copy).args(["demo", "up"]).uid(UNPRIVILEGED).output().unwrap());
-    assert_eq!(error, "error: labs need root: run the command again with sudo\n");
+    let up = || error_line(Command::new(&copy).args(["demo", "up"]).uid(UNPRIVILEGED).output().unwrap());
+    assert!(up().contains("run `cargo xtask demo up` in a clone"), "as after an installation");
+    fs::copy(Path::new(CLUSTERCTL).with_file_name("landbridge-demo"), copy.with_file_name("landbridge-demo"))
+        .unwrap();
+    assert_eq!(up(), "error: labs need root: run the command again with sudo\n");
 }
 
 #[test]

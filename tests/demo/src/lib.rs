@@ -1,6 +1,7 @@
 //! Two clusters on one machine: the harness of the end-to-end tests, and `clusterctl demo`.
 //!
-//! [`Mesh`] starts the clusters and sends requests between their pods. [`Demo`] is the subcommand: the playground of
+//! [`Mesh`] starts the clusters and sends requests between their pods. [`Demo`] is the program `landbridge-demo`, which
+//! `clusterctl demo` and `cargo xtask lab` start: the playground of
 //! `demo up`, the tour of `demo run`, commands for a [`landbridge_lab::Lab`], and the programs that the demo's pods run.
 
 mod lab;
@@ -14,14 +15,14 @@ mod serve;
 mod tour;
 
 use std::env;
-use std::process::ExitCode;
+use std::path::PathBuf;
 
 use anyhow::Context as _;
-use clap::{Args, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use landbridge_output::OutputArgs;
 
 pub use crate::map::Map;
 pub use crate::mesh::{Load, Mesh, WEB_PORT};
-pub use crate::playground::running_clusters;
 pub use crate::requests::{Answer, Request, Requests};
 
 /// Try Landbridge on this machine, without Kubernetes
@@ -30,12 +31,18 @@ pub use crate::requests::{Answer, Request, Requests};
 ///
 /// `up` starts two clusters with a small shop that stay until `down`. Commands like `clusterctl connect` know them as `a`
 /// and `b`. `run` shows what Landbridge does, and removes everything again.
-#[derive(Args)]
-#[command(after_help = EXAMPLES)]
+#[derive(Parser)]
+#[command(name = PROGRAM, after_help = EXAMPLES)]
 pub struct Demo {
+    #[command(flatten)]
+    output: OutputArgs,
     #[command(subcommand)]
     command: Command,
 }
+
+const PROGRAM: &str = "landbridge-demo";
+/// Subcommands that only `cargo xtask lab` lists.
+const FOR_DEVELOPERS: [&str; 4] = ["capture", "create", "load", "serve"];
 
 const EXAMPLES: &str = "\
 Examples:
@@ -62,7 +69,8 @@ enum Command {
     Exec(lab::Exec),
     Link(lab::LinkArgs),
     Capture(lab::CaptureArgs),
-    Lab(lab::Create),
+    #[command(alias = "lab")]
+    Create(lab::Create),
     Clean(lab::Clean),
     Load(load::LoadArgs),
     Serve(serve::Serve),
@@ -71,9 +79,21 @@ enum Command {
 }
 
 impl Demo {
+    /// Reads the command line. Ends the program if it is invalid.
+    pub fn from_command_line() -> Self {
+        let command = if called_as().ends_with(PROGRAM) {
+            Self::command().bin_name("cargo xtask lab")
+        } else {
+            let hide = |command: clap::Command, name| command.mut_subcommand(name, |tool| tool.hide(true));
+            FOR_DEVELOPERS.into_iter().fold(Self::command().bin_name("clusterctl demo"), hide)
+        };
+        Self::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
+    }
+
     /// # Errors
-    /// Whatever the subcommand reports.
-    pub fn run(self) -> anyhow::Result<ExitCode> {
+    /// If the subcommand fails.
+    pub fn run(self) -> anyhow::Result<()> {
+        self.output.apply();
         let outcome = match self.command {
             Command::Requests(command) => command.run(),
             Command::Run(command) => command.run(),
@@ -84,7 +104,7 @@ impl Demo {
             Command::Link(command) => command.run(),
             Command::Capture(command) => command.run(),
             Command::Down(command) => command.run(),
-            Command::Lab(command) => command.run(),
+            Command::Create(command) => command.run(),
             Command::Clean(command) => command.run(),
             Command::Load(command) => command.run(),
             Command::Serve(command) => command.run(),
@@ -94,13 +114,19 @@ impl Demo {
             // A signal is removing the lab, which caused the error. Let the signal end the process.
             landbridge_lab::wait_for_end();
         }
-        outcome.map(|()| ExitCode::SUCCESS)
+        outcome
     }
 }
 
-/// The name by which the user called this program, for commands to copy.
+/// The first argument. `clusterctl demo` passes its own.
+fn called_as() -> PathBuf {
+    env::args_os().next().map_or_else(|| "clusterctl".into(), PathBuf::from)
+}
+
+/// The name by which the user calls `clusterctl`, for commands to copy.
 fn program_name() -> String {
-    env::args_os().next().map_or_else(|| "clusterctl".to_owned(), |name| name.to_string_lossy().into_owned())
+    let name = called_as();
+    if name.ends_with(PROGRAM) { name.with_file_name("clusterctl") } else { name }.display().to_string()
 }
 
 /// The runtime of the client and the server. One thread is enough, because both only wait.

@@ -11,13 +11,14 @@ use std::collections::BTreeMap;
 use std::env;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
 use landbridge_lab::requirement::Requirement;
-use landbridge_lab::{Deployment, LabError, LabName, LabSpec, PodWiring, RunningPod, data_of_kept};
+use landbridge_lab::{Deployment, LabError, LabName, LabSpec, PodWiring, Programs, RunningPod, data_of_kept};
 use landbridge_output::{Mark, print_line, print_table};
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +72,10 @@ impl Up {
         mesh.wait_until_healthy().with_context(|| mesh.log_tails())?;
         let lines = [describe(&mesh.a), describe(&mesh.b)];
         write_pods(&mesh)?;
+        // `clusterctl` looks for the clusters there.
+        let link = config_in(mesh.lab.records());
+        symlink(config_in(mesh.lab.data()), &link)
+            .with_context(|| format!("cannot create {}", link.display()))?;
         mesh.keep(relay_command()?, self.until_exit)?;
         for line in lines {
             print_line(format_args!("{} {line}", Mark::Good))?;
@@ -97,7 +102,7 @@ pub(crate) struct RequestsArgs {
 
 impl RequestsArgs {
     pub(crate) fn run(self) -> anyhow::Result<()> {
-        let program = env::current_exe().context("cannot find this program's own file")?;
+        let program = Programs::beside_this()?.clusterctl();
         let mut rows = Vec::new();
         for pod in ["a/web-1", "b/web-1"] {
             let host = self.lab.host(pod)?;
@@ -184,17 +189,6 @@ fn chosen_lab() -> String {
 /// Returns the file that names the clusters of a running demo.
 fn config_of(name: &LabName) -> Result<Option<PathBuf>, LabError> {
     Ok(data_of_kept(name)?.map(|data| config_in(&data)).filter(|config| config.exists()))
-}
-
-/// Returns the configuration of `clusterctl` for the clusters of `demo up`, or `None` if they do not run.
-///
-/// # Errors
-/// If only root can read it.
-pub fn running_clusters() -> anyhow::Result<Option<PathBuf>> {
-    let name = chosen_lab()
-        .parse::<LabName>()
-        .with_context(|| format!("the environment variable {LAB_VARIABLE}"))?;
-    config_of(&name).context("cannot look for the clusters of `demo up`")
 }
 
 #[cfg(test)]

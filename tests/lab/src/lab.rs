@@ -202,6 +202,11 @@ impl Lab {
         &self.spec
     }
 
+    /// The lab's folder in `/run/landbridge/lab`, which other programs can find by its name.
+    pub fn records(&self) -> &Path {
+        self.folder.path()
+    }
+
     /// The folder with the logs and the data of all programs.
     pub fn data(&self) -> &Path {
         &self.data

@@ -1,4 +1,4 @@
-//! `clusterctl demo capture`: writes the packets of an interface to a file.
+//! `cargo xtask lab capture`: writes the packets of an interface to a file.
 
 use std::path::PathBuf;
 use std::thread;
@@ -11,7 +11,7 @@ use super::LabChoice;
 
 /// Write the packets of an interface to a pcap file
 #[derive(Args)]
-#[command(after_help = "Examples:\n  clusterctl demo capture wan a wan.pcap --for 30s")]
+#[command(after_help = "Examples:\n  cargo xtask lab capture wan a wan.pcap --for 30s")]
 pub(crate) struct CaptureArgs {
     #[command(flatten)]
     lab: LabChoice,

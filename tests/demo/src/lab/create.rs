@@ -1,4 +1,4 @@
-//! `clusterctl demo lab`: builds network namespaces that stay.
+//! `cargo xtask lab create`: builds network namespaces that stay.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use crate::program_name;
 ///
 /// Nodes and pods are network namespaces with plain routes between them. They stay until `down`.
 #[derive(Args)]
-#[command(after_help = "Examples:\n  clusterctl demo lab --clusters 3 --nodes 1")]
+#[command(after_help = "Examples:\n  cargo xtask lab create --clusters 3 --nodes 1")]
 pub(crate) struct Create {
     #[command(flatten)]
     lab: LabChoice,

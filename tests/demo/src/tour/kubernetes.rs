@@ -322,6 +322,6 @@ fn start_load(cluster: &Kubernetes, options: &[&str]) -> anyhow::Result<Load> {
 /// `clusterctl demo load` in a client pod.
 fn client_command(cluster: &Kubernetes, args: &[&str]) -> anyhow::Result<Command> {
     let load =
-        ["exec", "daemonset/client", "--", "chroot", "/node", "/opt/landbridge/clusterctl", "demo", "load"];
+        ["exec", "daemonset/client", "--", "chroot", "/node", "/opt/landbridge/landbridge-demo", "load"];
     Ok(cluster.kubectl_command(&[&load, args].concat())?)
 }

@@ -1,10 +1,11 @@
 //! `clusterctl demo load`, which the demo and the tests use as their client.
+//!
+//! Because of this file, cargo builds `landbridge-demo` for all tests.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
+use std::process::Command;
 use std::time::Duration;
-
-use crate::clusterctl;
 
 #[test]
 fn requests_are_printed_in_the_order_of_sending() {
@@ -25,8 +26,10 @@ fn requests_are_printed_in_the_order_of_sending() {
         answer(first);
     });
     let count = COUNT.to_string();
-    let output =
-        clusterctl(&["demo", "load", &address, "--interval=10ms", "--timeout=20s", "--count", &count]);
+    let output = Command::new(env!("CARGO_BIN_EXE_landbridge-demo"))
+        .args(["load", &address, "--interval=10ms", "--timeout=20s", "--count", &count])
+        .output()
+        .unwrap();
     serving.join().unwrap();
     let lines = String::from_utf8(output.stdout).unwrap();
     let outcomes: Vec<serde_json::Value> =

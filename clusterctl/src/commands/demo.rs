@@ -1,0 +1,38 @@
+//! `clusterctl demo`: starts the program `landbridge-demo`, which only a clone of the repository has.
+
+use std::convert::Infallible;
+use std::env;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use landbridge_output::OutputArgs;
+
+/// Try Landbridge on this machine, without Kubernetes
+///
+/// It needs Linux, root, and a clone of the repository. `clusterctl demo --help` lists its commands.
+#[derive(Args, Debug)]
+#[command(disable_help_flag = true)]
+pub(crate) struct Demo {
+    /// A command such as `up` or `down`, with its options
+    #[arg(value_name = "COMMAND", trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<OsString>,
+}
+
+impl Demo {
+    /// The demo replaces this process, so that signals and the exit code are its own.
+    pub(crate) fn run(self, output: &OutputArgs) -> anyhow::Result<Infallible> {
+        let this = env::current_exe().context("cannot find this program's own file")?;
+        let program = this.with_file_name("landbridge-demo");
+        ensure!(
+            program.exists(),
+            "the demo needs {}: on Linux, run `cargo xtask demo up` in a clone of Landbridge's repository",
+            program.display()
+        );
+        let mut demo = Command::new(&program);
+        demo.arg0(env::args_os().next().unwrap_or_else(|| this.into())).envs(output.variables());
+        Err(demo.args(self.arguments).exec()).with_context(|| format!("cannot run {}", program.display()))
+    }
+}
