@@ -89,7 +89,7 @@ fn open_browser(link: &str) {
     if rustix::process::geteuid().is_root() {
         return;
     }
-    let mut open = Command::new("xdg-open");
+    let mut open = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });
     let started = open.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
     if started.is_err() {
         eprintln!("No browser was found: open the link yourself");

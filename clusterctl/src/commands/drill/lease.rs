@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::{join_all, try_join_all};
 use landbridge_api::faults::faults_client::FaultsClient;
 use landbridge_api::faults::{Fault, InjectRequest, InjectResponse, ListRequest, MissingNode, RemoveRequest};
 use landbridge_output::escaped;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -63,9 +62,9 @@ impl Injection {
     }
 }
 
-/// The time since this machine was started, including the time that it slept.
-fn boot_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
+/// The time of day. Unlike `Instant`, it advances while a laptop sleeps.
+fn wall_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 impl Lease {
@@ -142,16 +141,16 @@ impl Lease {
     pub(super) async fn keep(&self, missing: &[Vec<MissingNode>]) -> anyhow::Error {
         let renew =
             async |(injection, missing): (&Injection, &Vec<MissingNode>)| -> anyhow::Result<Infallible> {
-                let mut renewed = boot_time();
+                let mut renewed = wall_time();
                 loop {
                     sleep(RENEWAL_INTERVAL).await;
-                    let asked = boot_time();
+                    let asked = wall_time();
                     // Another request would begin the fault again.
                     if asked.saturating_sub(renewed) > LEASE {
                         bail!("the fault has ended with its lease, because this program was suspended");
                     }
                     let response = injection.renew(missing).await;
-                    let age = boot_time().saturating_sub(renewed);
+                    let age = wall_time().saturating_sub(renewed);
                     match response {
                         Ok(()) => renewed = asked,
                         Err(error) if age + RENEWAL_INTERVAL + CALL_TIMEOUT > LEASE => {

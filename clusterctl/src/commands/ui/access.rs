@@ -1,6 +1,6 @@
 //! Decides who may read the data of the page.
 //!
-//! - Other users of this machine cannot connect, see [`client_user`](super::client_user).
+//! - On Linux, other users of this machine cannot connect, see [`client_user`](super::client_user).
 //! - Other web sites cannot send the token: it is in a header that only the page itself sets, and no other origin can read
 //!   where the page keeps it.
 //! - A name of another site that resolves to this machine ("DNS rebinding") is refused by its `Host` header.

@@ -1,13 +1,16 @@
 //! Finds the user who has opened a connection on this machine.
 //!
 //! Any user can connect to a port of 127.0.0.1, and can see the link among the arguments of a browser. Linux lists the owner
-//! of each socket.
+//! of each socket. On other systems, the token alone protects the data.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::{env, fs};
 
 /// Whether the client of a connection is this user, the one who called sudo, or root.
 pub(super) fn is_allowed(client: SocketAddr, server: SocketAddr) -> bool {
+    if !cfg!(target_os = "linux") {
+        return true;
+    }
     let owner = ["tcp", "tcp6"].into_iter().find_map(|table| {
         let table = fs::read_to_string(format!("/proc/self/net/{table}")).ok()?;
         owner(&table, client, server)
@@ -35,7 +38,7 @@ fn column(address: SocketAddr) -> Option<String> {
     Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(ip.octets()), address.port()))
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use std::net::{TcpListener, TcpStream};
 
