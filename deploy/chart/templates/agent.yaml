@@ -48,7 +48,7 @@ spec:
         seLinuxOptions: {type: spc_t}
       containers:
         - name: agent
-          image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"
+          image: {{ include "landbridge.image" . | quote }}
           imagePullPolicy: {{ toJson .Values.image.pullPolicy }}
           # `kubectl describe` and `clusterctl install` show the last lines of the log.
           terminationMessagePolicy: FallbackToLogsOnError
@@ -64,11 +64,13 @@ spec:
             {{- if not .Values.cleanup }}
             - {name: LANDBRIDGE_AGENT_KUBE_PROXY_PORTS, value: "true"}
             - {name: LANDBRIDGE_AGENT_CLUSTER, value: {{ toJson .Values.cluster.name }}}
-            - {name: LANDBRIDGE_AGENT_CLUSTER_ID, value: "{{ .Values.cluster.id }}"}
-            - {name: LANDBRIDGE_AGENT_MAX_CLUSTERS, value: "{{ .Values.clustermesh.maxConnectedClusters }}"}
+            - {name: LANDBRIDGE_AGENT_CLUSTER_ID, value: {{ .Values.cluster.id | quote }}}
+            - {name: LANDBRIDGE_AGENT_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}
             - {name: LANDBRIDGE_AGENT_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - {name: LANDBRIDGE_AGENT_KVSTORE_ENDPOINTS, value: "https://{{ regexReplaceAll ".*:.*" .Values.apiserver.address "[$0]" }}:2479{{ range .Values.apiserver.otherNodes }},https://{{ regexReplaceAll ".*:.*" .address "[$0]" }}:2479{{ end }}"}
-            - {name: LANDBRIDGE_AGENT_CERTIFICATE_URL, value: "https://{{ regexReplaceAll ".*:.*" .Values.apiserver.address "[$0]" }}:2390{{ range .Values.apiserver.otherNodes }},https://{{ regexReplaceAll ".*:.*" .address "[$0]" }}:2390{{ end }}"}
+            - name: LANDBRIDGE_AGENT_KVSTORE_ENDPOINTS
+              value: {{ include "landbridge.apiserverURLs" (dict "apiserver" .Values.apiserver "port" 2479 "named" false) | quote }}
+            - name: LANDBRIDGE_AGENT_CERTIFICATE_URL
+              value: {{ include "landbridge.apiserverURLs" (dict "apiserver" .Values.apiserver "port" 2390 "named" false) | quote }}
             - {name: LANDBRIDGE_AGENT_TLS_CA, value: /etc/landbridge/ca.crt}
             - {name: LANDBRIDGE_AGENT_TOKEN, value: /run/secrets/landbridge.io/token}
             {{- if .Values.devices }}
@@ -76,18 +78,18 @@ spec:
             {{- else }}
             - {name: LANDBRIDGE_AGENT_UPLINK, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- end }}
-            {{- if .Values.MTU }}
-            - {name: LANDBRIDGE_AGENT_MTU, value: "{{ .Values.MTU }}"}
+            {{- with .Values.MTU }}
+            - {name: LANDBRIDGE_AGENT_MTU, value: {{ quote . }}}
             {{- end }}
             - {name: LANDBRIDGE_AGENT_ROUTING, value: {{ if eq .Values.routingMode "native" }}direct{{ else }}overlay{{ end }}}
-            - {name: LANDBRIDGE_AGENT_MASQUERADE, value: "{{ .Values.enableIPv4Masquerade }}"}
-            - {name: LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY, value: "{{ .Values.socketLB.hostNamespaceOnly }}"}
-            - {name: LANDBRIDGE_AGENT_LOCALHOST_NODE_PORTS, value: "{{ .Values.nodePort.localhost }}"}
-            - {name: LANDBRIDGE_AGENT_POLICY_AUDIT_MODE, value: "{{ .Values.policyAuditMode }}"}
-            - {name: LANDBRIDGE_AGENT_HUBBLE, value: "{{ .Values.hubble.enabled }}"}
+            - {name: LANDBRIDGE_AGENT_MASQUERADE, value: {{ .Values.enableIPv4Masquerade | quote }}}
+            - {name: LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY, value: {{ .Values.socketLB.hostNamespaceOnly | quote }}}
+            - {name: LANDBRIDGE_AGENT_LOCALHOST_NODE_PORTS, value: {{ .Values.nodePort.localhost | quote }}}
+            - {name: LANDBRIDGE_AGENT_POLICY_AUDIT_MODE, value: {{ .Values.policyAuditMode | quote }}}
+            - {name: LANDBRIDGE_AGENT_HUBBLE, value: {{ .Values.hubble.enabled | quote }}}
             - {name: LANDBRIDGE_AGENT_HUBBLE_SOCKET, value: /run/landbridge/hubble.sock}
             - {name: LANDBRIDGE_AGENT_CGROUP, value: /host/cgroup}
-            - {name: LANDBRIDGE_AGENT_STATUS_ADDRESS, value: "127.0.0.1:9879,{{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}:9962"}
+            - {name: LANDBRIDGE_AGENT_STATUS_ADDRESS, value: "127.0.0.1:9879,{{ include "landbridge.anyAddress" . }}:9962"}
             {{- end }}
           resources: {{ toJson .Values.resources }}
           # A new node waits for its range of pod addresses before the port is open.

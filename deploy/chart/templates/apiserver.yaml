@@ -1,4 +1,4 @@
-{{- if not (eq (toString .Values.apiserver.replicas) (toString (add 1 (len .Values.apiserver.otherNodes)))) }}
+{{- if ne (int .Values.apiserver.replicas) (len .Values.apiserver.otherNodes | add1 | int) }}
 {{- fail "apiserver.replicas: list one node less than this number in apiserver.otherNodes" }}
 {{- end }}
 apiVersion: v1
@@ -103,7 +103,7 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
               - matchFields:
-                  - {key: metadata.name, operator: In, values: [{{ toJson (required "apiserver.node: set the name of a node" .Values.apiserver.node) }}]}
+                  - {key: metadata.name, operator: In, values: [{{ required "apiserver.node: set the name of a node" .Values.apiserver.node | quote }}]}
               {{- range .Values.apiserver.otherNodes }}
               - matchFields:
                   - {key: metadata.name, operator: In, values: [{{ toJson .name }}]}
@@ -118,43 +118,46 @@ spec:
         seLinuxOptions: {type: spc_t}
       containers:
         - name: apiserver
-          image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"
+          image: {{ include "landbridge.image" . | quote }}
           imagePullPolicy: {{ toJson .Values.image.pullPolicy }}
           # `kubectl describe` and `clusterctl install` show the last lines of the log.
           terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/bin/landbridge-apiserver, serve]
           env:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-            - {name: LANDBRIDGE_APISERVER_CLUSTER, value: {{ toJson (required "cluster.name: set a name" .Values.cluster.name) }}}
-            - {name: LANDBRIDGE_APISERVER_CLUSTER_ID, value: "{{ .Values.cluster.id }}"}
-            - {name: LANDBRIDGE_APISERVER_MAX_CLUSTERS, value: "{{ .Values.clustermesh.maxConnectedClusters }}"}
+            - {name: LANDBRIDGE_APISERVER_CLUSTER, value: {{ required "cluster.name: set a name" .Values.cluster.name | quote }}}
+            - {name: LANDBRIDGE_APISERVER_CLUSTER_ID, value: {{ .Values.cluster.id | quote }}}
+            - {name: LANDBRIDGE_APISERVER_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}
             - name: LANDBRIDGE_APISERVER_POD_CIDR
-              value: "{{ join "," (concat .Values.ipam.operator.clusterPoolIPv4PodCIDRList .Values.ipam.operator.clusterPoolIPv6PodCIDRList) }}"
-            - {name: LANDBRIDGE_APISERVER_EXTERNAL_IPS, value: "{{ .Values.externalIPs.enabled }}"}
+              {{- with .Values.ipam.operator }}
+              value: {{ concat .clusterPoolIPv4PodCIDRList .clusterPoolIPv6PodCIDRList | join "," | quote }}
+              {{- end }}
+            - {name: LANDBRIDGE_APISERVER_EXTERNAL_IPS, value: {{ .Values.externalIPs.enabled | quote }}}
             {{- if .Values.loadBalancer.pool }}
-            - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_POOL, value: {{ toJson (join "," .Values.loadBalancer.pool) }}}
-            - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_DEFAULT, value: "{{ .Values.loadBalancer.isDefault }}"}
+            - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_POOL, value: {{ join "," .Values.loadBalancer.pool | quote }}}
+            - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_DEFAULT, value: {{ .Values.loadBalancer.isDefault | quote }}}
             {{- end }}
-            # etcd of the control plane uses 2379 and 2380. IPv6 addresses have brackets in URLs.
-            - {name: LANDBRIDGE_APISERVER_LISTEN, value: "{{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}:2479"}
+            # etcd of the control plane uses 2379 and 2380.
+            - {name: LANDBRIDGE_APISERVER_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:2479"}
             - name: LANDBRIDGE_APISERVER_REPLICAS
-              value: "{{ .Values.apiserver.node }}=https://{{ regexReplaceAll ".*:.*" (required "apiserver.address: set the IP address of the node" .Values.apiserver.address) "[$0]" }}:2480{{ range .Values.apiserver.otherNodes }},{{ .name }}=https://{{ regexReplaceAll ".*:.*" .address "[$0]" }}:2480{{ end }}"
+              value: {{ include "landbridge.apiserverURLs" (dict "apiserver" .Values.apiserver "port" 2480 "named" true) | quote }}
             - {name: LANDBRIDGE_APISERVER_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             {{- if .Values.apiserver.forceNewCluster }}
             - {name: LANDBRIDGE_APISERVER_FORCE_NEW_CLUSTER, value: "true"}
             {{- end }}
-            - {name: LANDBRIDGE_APISERVER_CERTIFICATE_LISTEN, value: "{{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}:2390"}
+            - {name: LANDBRIDGE_APISERVER_CERTIFICATE_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:2390"}
             - {name: LANDBRIDGE_APISERVER_ADMIN_PORT, value: "2392"}
-            - {name: LANDBRIDGE_APISERVER_STATUS_ADDRESS, value: "{{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}:9880"}
+            - {name: LANDBRIDGE_APISERVER_STATUS_ADDRESS, value: "{{ include "landbridge.anyAddress" . }}:9880"}
             {{- if .Values.hubble.relay.enabled }}
-            - {name: LANDBRIDGE_APISERVER_HUBBLE_RELAY_LISTEN, value: "{{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}:4245"}
+            - {name: LANDBRIDGE_APISERVER_HUBBLE_RELAY_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:4245"}
             {{- end }}
             {{- if eq .Values.k8sServiceHost "hostIP" }}
             - {name: KUBERNETES_SERVICE_HOST, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- else }}
-            - {name: KUBERNETES_SERVICE_HOST, value: {{ toJson (required "k8sServiceHost: set the address of the Kubernetes API, because there is no kube-proxy" .Values.k8sServiceHost) }}}
+            - name: KUBERNETES_SERVICE_HOST
+              value: {{ required "k8sServiceHost: set the address of the Kubernetes API, because there is no kube-proxy" .Values.k8sServiceHost | quote }}
             {{- end }}
-            - {name: KUBERNETES_SERVICE_PORT, value: "{{ .Values.k8sServicePort }}"}
+            - {name: KUBERNETES_SERVICE_PORT, value: {{ .Values.k8sServicePort | quote }}}
           resources: {{ toJson .Values.apiserver.resources }}
           readinessProbe: {httpGet: {port: 9880, path: /readyz}, periodSeconds: 2}
           livenessProbe: {httpGet: {port: 9880, path: /healthz}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}

@@ -28,7 +28,7 @@ kind: ServiceMonitor
 metadata:
   name: landbridge
   namespace: {{ .Release.Namespace }}
-  labels: {{ toJson (merge (dict "app.kubernetes.io/part-of" "landbridge") .Values.prometheus.serviceMonitor.labels) }}
+  labels: {{ include "landbridge.labels" .Values.prometheus.serviceMonitor.labels }}
 spec:
   selector:
     matchLabels: {app.kubernetes.io/part-of: landbridge}
@@ -50,9 +50,9 @@ kind: PrometheusRule
 metadata:
   name: landbridge
   namespace: {{ .Release.Namespace }}
-  labels: {{ toJson (merge (dict "app.kubernetes.io/part-of" "landbridge") .Values.prometheus.prometheusRule.labels) }}
+  labels: {{ include "landbridge.labels" .Values.prometheus.prometheusRule.labels }}
 spec:
-{{ indent 2 (.Files.Get "monitoring/alerts.yaml") }}
+  {{- .Files.Get "monitoring/alerts.yaml" | nindent 2 }}
 {{- end }}
 {{- if .Values.dashboards.enabled }}
 ---
@@ -61,9 +61,9 @@ kind: ConfigMap
 metadata:
   name: landbridge-dashboards
   namespace: {{ .Release.Namespace }}
-  labels: {{ toJson (dict "app.kubernetes.io/part-of" "landbridge" .Values.dashboards.label .Values.dashboards.labelValue) }}
+  labels: {{ include "landbridge.labels" (dict .Values.dashboards.label .Values.dashboards.labelValue) }}
   annotations: {{ toJson .Values.dashboards.annotations }}
 data:
-  landbridge-mesh.json: {{ toJson (.Files.Get "monitoring/mesh.json") }}
-  landbridge-flows.json: {{ toJson (.Files.Get "monitoring/flows.json") }}
+  landbridge-mesh.json: {{ .Files.Get "monitoring/mesh.json" | toJson }}
+  landbridge-flows.json: {{ .Files.Get "monitoring/flows.json" | toJson }}
 {{- end }}

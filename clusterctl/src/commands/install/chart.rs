@@ -1,12 +1,10 @@
 //! The Helm chart in `deploy/chart`, which this program contains.
 
-use std::collections::BTreeMap;
-
 use anyhow::Context as _;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
-use super::template::render;
+use super::template::Chart;
 use super::values::Values;
 
 const TEMPLATES: [(&str, &str); 3] = [
@@ -14,6 +12,7 @@ const TEMPLATES: [(&str, &str); 3] = [
     ("agent.yaml", include_str!("../../../../deploy/chart/templates/agent.yaml")),
     ("monitoring.yaml", include_str!("../../../../deploy/chart/templates/monitoring.yaml")),
 ];
+const HELPERS: &str = include_str!("../../../../deploy/chart/templates/_helpers.tpl");
 /// Files that the templates insert, by their path in the chart.
 const FILES: [(&str, &str); 3] = [
     ("monitoring/alerts.yaml", include_str!("../../../../deploy/chart/monitoring/alerts.yaml")),
@@ -34,11 +33,12 @@ pub(super) fn objects(values: &Values, namespace: &str) -> anyhow::Result<Vec<Dy
         "Values": values,
         "Release": {"Namespace": namespace},
         "Chart": {"AppVersion": env!("CARGO_PKG_VERSION")},
-        "Files": BTreeMap::from(FILES),
     });
+    let chart = Chart { helpers: HELPERS, files: &FILES };
     let mut objects = Vec::new();
     for (name, template) in TEMPLATES {
-        let text = render(template, &context).with_context(|| format!("template {name} of the chart"))?;
+        let text =
+            chart.render(template, &context).with_context(|| format!("template {name} of the chart"))?;
         for document in text.split("\n---\n").filter(|document| !document.trim().is_empty()) {
             objects.push(parse(document).with_context(|| format!("template {name} of the chart"))?);
         }
@@ -49,10 +49,10 @@ pub(super) fn objects(values: &Values, namespace: &str) -> anyhow::Result<Vec<Dy
 /// Label and value of a namespace that `install` has created, and `uninstall` may delete.
 pub(super) const MANAGED_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "clusterctl");
 
-/// Returns what the chart needs, and Helm installs differently: its namespace, and the kinds of Landbridge.
+/// Returns what the chart needs, and Helm installs differently: its namespace, and the CRDs of Landbridge.
 ///
 /// # Errors
-/// If a definition is invalid.
+/// If a CRD is invalid.
 pub(super) fn prerequisites(namespace: &str) -> anyhow::Result<Vec<DynamicObject>> {
     let namespace = json!({
         "apiVersion": "v1",
