@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::html;
+use askama::Template;
 
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 190.0;
@@ -34,6 +34,8 @@ pub(super) struct Series {
 }
 
 /// One chart with a legend.
+#[derive(Template)]
+#[template(path = "chart.html")]
 pub(super) struct Chart {
     pub(super) title: &'static str,
     pub(super) unit: &'static str,
@@ -45,63 +47,31 @@ pub(super) struct Chart {
 }
 
 impl Chart {
-    pub(super) fn svg(&self) -> String {
+    /// The value at the upper end of the axis.
+    fn top(&self) -> f64 {
         let values = self.series.iter().flat_map(|series| &series.values);
-        let top = round_up(values.map(|(_, value)| *value).fold(0.0, f64::max));
-        let mut svg = format!(
-            "<figure><h2>{title}</h2><svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=\"img\" aria-label=\"{title} in {unit}\">",
-            title = self.title,
-            unit = self.unit
-        );
-        for series in &self.series {
-            let path = self.path(series, top);
-            let shape = if series.shape == Shape::Line { "line" } else { "area" };
-            let _ = write!(svg, "<path class=\"series {shape} {}\" d=\"{path}\"/>", series.class);
-        }
-        if let Some((start, end)) = self.fault {
-            let (start, end) = (self.x(start), self.x(end));
-            let (width, height) = (end - start, HEIGHT - TOP - BOTTOM);
-            let _ = write!(
-                svg,
-                "<rect class=\"fault\" x=\"{start:.1}\" y=\"{TOP}\" width=\"{width:.1}\" height=\"{height}\"/>\
-                 <text x=\"{:.1}\" y=\"{:.1}\">fault</text>",
-                start + 4.0,
-                TOP - 5.0
-            );
-        }
-        self.draw_axes(&mut svg, top);
-        svg.push_str("</svg><figcaption class=\"legend\">");
-        for series in self.series.iter().rev() {
-            let _ = write!(svg, "<span><i class=\"{}\"></i>{}</span>", series.class, html(&series.name));
-        }
-        svg.push_str("</figcaption></figure>\n");
-        svg
+        round_up(values.map(|(_, value)| *value).fold(0.0, f64::max))
     }
 
-    fn draw_axes(&self, svg: &mut String, top: f64) {
-        for line in 0..=GRID {
-            let value = top * f64::from(line) / f64::from(GRID);
-            let at = y(value, top);
-            let _ = write!(
-                svg,
-                "<path class=\"grid\" d=\"M{LEFT} {at:.1}H{}\"/><text x=\"{}\" y=\"{:.1}\" text-anchor=\"end\">{value} {}</text>",
-                WIDTH - RIGHT,
-                LEFT - 6.0,
-                at + 4.0,
-                self.unit
-            );
-        }
+    /// The position and the width of the fault.
+    fn fault_span(&self) -> Option<(f64, f64)> {
+        self.fault.map(|(start, end)| (self.x(start).round(), (self.x(end) - self.x(start)).round()))
+    }
+
+    /// The value and the position of each line across the chart.
+    fn grid(&self) -> impl Iterator<Item = (f64, f64)> {
+        let top = self.top();
+        (0..=GRID)
+            .map(move |line| top * f64::from(line) / f64::from(GRID))
+            .map(move |value| (value, y(value, top)))
+    }
+
+    /// The labels below the chart, with their positions.
+    fn seconds(&self) -> impl Iterator<Item = (u64, f64)> {
         let steps = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600];
         let seconds = self.end_millis / 1000;
         let step = steps.into_iter().find(|step| seconds / step <= MAX_LABELS).unwrap_or(7200);
-        for second in (0..=seconds).step_by(usize::try_from(step).unwrap_or(1)) {
-            let at = self.x(second * 1000);
-            let _ = write!(
-                svg,
-                "<text x=\"{at:.1}\" y=\"{:.1}\" text-anchor=\"middle\">{second} s</text>",
-                HEIGHT - 6.0
-            );
-        }
+        (0..=seconds / step).map(move |number| (number * step, self.x(number * step * 1000).round()))
     }
 
     #[expect(clippy::cast_precision_loss, reason = "a drill takes hours at most")]
