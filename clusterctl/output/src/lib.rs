@@ -7,6 +7,7 @@
 mod format;
 mod listing;
 mod pager;
+mod progress;
 mod table;
 mod template;
 
@@ -20,12 +21,10 @@ use anyhow::Context;
 use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum};
 
-/// As in the standard library, but removes colours if standard error is no terminal.
-pub use anstream::eprintln;
-
 pub use crate::format::{Format, FormatParser};
 pub use crate::listing::{API_VERSION, Listing};
 pub use crate::pager::{disable_pager, print_paged};
+pub use crate::progress::Progress;
 pub use crate::table::{print_table, table};
 pub use crate::template::Template;
 
@@ -94,7 +93,19 @@ impl OutputArgs {
 /// If standard output cannot be written; see [`is_closed_pipe`].
 pub fn print_line(line: impl fmt::Display) -> anyhow::Result<()> {
     let mut stdout = AutoStream::auto(io::stdout().lock());
-    writeln!(stdout, "{line}").and_then(|()| stdout.flush()).context("cannot write to standard output")
+    let written = progress::above_bars(|| writeln!(stdout, "{line}").and_then(|()| stdout.flush()));
+    written.context("cannot write to standard output")
+}
+
+/// As in the standard library, but prints above progress bars, and removes colours if standard error is no terminal.
+#[macro_export]
+macro_rules! eprintln {
+    ($($argument:tt)+) => { $crate::print_hint(format_args!($($argument)+)) };
+}
+
+/// The function behind [`eprintln!`].
+pub fn print_hint(line: fmt::Arguments<'_>) {
+    progress::above_bars(|| anstream::eprintln!("{line}"));
 }
 
 /// Prints the error that ends a program, unless [`is_closed_pipe`].

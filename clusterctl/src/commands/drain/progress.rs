@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use landbridge_api::admin::DrainStatus;
-use landbridge_output::{Mark, eprintln, print_line};
+use landbridge_output::{Mark, Progress, eprintln, print_line};
 use tokio::time::sleep;
 
 use super::Part;
@@ -16,6 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// meanwhile, it says so. `cluster` is the name that the part's cluster calls itself.
 pub(super) async fn wait(part: &Part, cluster: &str, member: &Member) -> anyhow::Result<()> {
     let mut printed = 10;
+    let progress = Progress::start("draining");
     loop {
         let status = member.cluster.api.clone().get_status(SUMMARY).await;
         let drains = status.map_err(|status| member.cluster.error(&status))?.into_inner().drains;
@@ -25,6 +26,7 @@ pub(super) async fn wait(part: &Part, cluster: &str, member: &Member) -> anyhow:
             }
             Some(DrainStatus { share, target: 0, .. }) => {
                 // In thousandths.
+                progress.set(1000_u64.saturating_sub((*share).into()), 1000);
                 let tenths = share.div_ceil(100);
                 if tenths < printed {
                     printed = tenths;

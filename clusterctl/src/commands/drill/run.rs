@@ -13,7 +13,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use k8s_openapi::jiff::Timestamp;
 use landbridge_api::load::RunRequest;
-use landbridge_output::{Format, Mark, eprintln, escaped, print_line};
+use landbridge_output::{Format, Mark, Progress, eprintln, escaped, print_line};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -258,8 +258,10 @@ impl Run {
             force: self.consent.force,
             avoided,
             errors: 0,
+            progress: Some((Progress::start("drill"), self.load.total())),
         };
         let stop = drill.phases(plan, &self.load).await;
+        drill.progress = None;
         let mut report = self.report(plan, &drill, started, stop.as_ref());
         let saved = self.folder.save(&mut report);
         match self.output {
@@ -346,6 +348,8 @@ struct Running {
     avoided: Option<String>,
     /// In this phase and the former ones since the start of the fault.
     errors: u32,
+    /// With the planned time of all phases. `None` after them.
+    progress: Option<(Progress, Duration)>,
 }
 
 impl Running {
@@ -453,6 +457,9 @@ impl Running {
                 return Some(Stop::TooManyErrors);
             }
             let now = self.load.start.elapsed();
+            if let Some((progress, total)) = &self.progress {
+                progress.set(now.as_secs(), total.as_secs());
+            }
             let phases = Phases { end: now, ..self.phases };
             self.narrator.observe(&self.load.calls, phases, self.avoided.as_deref());
         }

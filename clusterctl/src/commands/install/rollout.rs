@@ -7,7 +7,7 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, ListParams};
 use kube::{Api, Client, ResourceExt};
-use landbridge_output::{escaped, print_line};
+use landbridge_output::{Progress, escaped, print_line};
 use tokio::time::sleep;
 
 use crate::client::kubernetes::api_error;
@@ -85,8 +85,12 @@ pub(super) async fn wait_for(
 ) -> anyhow::Result<LeftOut> {
     let begin = Instant::now();
     let mut printed = None;
+    let progress = Progress::start("waiting");
     loop {
         let observed = Box::pin(Observed::read(client, namespace)).await?;
+        if let Some((ready, all)) = ready_agents(&observed).filter(|_| goal != Goal::ApiserverStopped) {
+            progress.set(ready as u64, all as u64);
+        }
         let lost: Vec<_> =
             observed.nodes.iter().filter(|node| is_lost(node)).map(ResourceExt::name_any).collect();
         let Some(mut missing) = missing(goal, &observed) else {
@@ -218,10 +222,19 @@ fn missing(goal: Goal, observed: &Observed) -> Option<String> {
 
 /// Counts the nodes whose agent is not ready, or not of the newest version.
 fn agents_missing(observed: &Observed, what: &str) -> Option<String> {
+    observed.agents.as_ref()?;
+    match ready_agents(observed) {
+        None => Some("Kubernetes replaces the agents".to_owned()),
+        Some((ready, all)) => (ready < all).then(|| format!("{what} {ready} of {all} nodes")),
+    }
+}
+
+/// Counts the agents that are ready and of the newest version, and all agents. `None` until Kubernetes has seen that version.
+fn ready_agents(observed: &Observed) -> Option<(usize, usize)> {
     let daemon_set = observed.agents.as_ref()?;
     let status = daemon_set.status.clone().unwrap_or_default();
     if status.observed_generation != daemon_set.metadata.generation {
-        return Some("Kubernetes replaces the agents".to_owned());
+        return None;
     }
     let lost = observed.pods("landbridge-agent", true);
     // Kubernetes deletes a pod of an earlier version at once if it is not ready.
@@ -230,7 +243,7 @@ fn agents_missing(observed: &Observed, what: &str) -> Option<String> {
     let updated = count(status.updated_number_scheduled.unwrap_or(0)).saturating_sub(updated_lost);
     let ready = updated.min(count(status.number_ready));
     let all = count(status.desired_number_scheduled).saturating_sub(lost.len());
-    (ready < all).then(|| format!("{what} {ready} of {all} nodes"))
+    Some((ready, all))
 }
 
 pub(super) fn is_ready(node: &Node) -> bool {

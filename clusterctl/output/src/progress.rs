@@ -1,0 +1,41 @@
+//! Progress bars for long waits.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use indicatif::{MultiProgress, ProgressBar, ProgressFinish, ProgressStyle};
+
+/// How often a bar is drawn again, so that its clock runs.
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
+
+static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
+
+/// A bar on standard error, if that is a terminal. Printed lines appear above it. It disappears when it is dropped.
+#[derive(Debug)]
+pub struct Progress(ProgressBar);
+
+impl Progress {
+    /// Starts an empty bar. `what` stands in front of it, such as `draining`.
+    pub fn start(what: &'static str) -> Self {
+        let style = ProgressStyle::with_template("{msg} [{bar:30}] {percent:>3} %  {elapsed}");
+        let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> ");
+        let bar = BARS.add(
+            ProgressBar::new(1).with_style(style).with_message(what).with_finish(ProgressFinish::AndClear),
+        );
+        bar.enable_steady_tick(TICK_INTERVAL);
+        Self(bar)
+    }
+
+    /// Fills the bar to `done` of `total` steps.
+    pub fn set(&self, done: u64, total: u64) {
+        self.0.update(|state| {
+            state.set_len(total.max(1));
+            state.set_pos(done);
+        });
+    }
+}
+
+/// Hides all bars while `print` writes to the terminal.
+pub(crate) fn above_bars<T>(print: impl FnOnce() -> T) -> T {
+    BARS.suspend(print)
+}
