@@ -57,7 +57,7 @@ impl AgentConnections {
     /// Returns the names of all nodes.
     ///
     /// # Errors
-    /// [`AgentError::Starting`].
+    /// [`AgentError::Starting`] until the cluster's objects are read.
     pub fn nodes(&self) -> Result<Vec<ObjectName>, AgentError> {
         let nodes = self.0.nodes.borrow();
         Ok(nodes.as_ref().ok_or(AgentError::Starting)?.records.keys().cloned().collect())

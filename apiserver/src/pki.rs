@@ -148,7 +148,7 @@ impl Pki {
     /// Returns the files with which the replacement of the CA starts.
     ///
     /// # Errors
-    /// [`PkiError::Issuing`].
+    /// [`PkiError::Issuing`] if the new CA cannot be created.
     pub fn start_replacement(&self, now: SystemTime) -> Result<AuthorityFiles, PkiError> {
         self.current().started(&self.cluster, now)
     }
@@ -181,7 +181,7 @@ impl Pki {
     /// Returns the client certificate of the apiserver, with the CA in use as the only trusted one.
     ///
     /// # Errors
-    /// [`PkiError`].
+    /// [`PkiError`] if the certificate cannot be issued, or its files cannot be read or written.
     pub fn admin_of_ca_in_use(&self, now: SystemTime) -> Result<CertificateFiles, PkiError> {
         let ca = self.dir.join("ca-in-use.crt");
         write_private(&ca, self.ca().pem().as_bytes())?;
@@ -195,7 +195,7 @@ impl Pki {
     /// Deletes the certificate of [`Pki::replica`], which is not renewed without replicas.
     ///
     /// # Errors
-    /// [`PkiError::File`].
+    /// [`PkiError::File`] if a file cannot be deleted.
     pub fn remove_replica(&self) -> Result<(), PkiError> {
         Ok(remove_file(&self.dir.join("replica.crt"))?)
     }
@@ -217,7 +217,7 @@ impl Pki {
     /// Creates it if it is missing, is for other hosts, or is due for renewal.
     ///
     /// # Errors
-    /// [`PkiError`].
+    /// [`PkiError`] if the certificate cannot be issued, or its files cannot be read or written.
     pub fn server(&self, hosts: &[String], now: SystemTime) -> Result<CertificateFiles, PkiError> {
         let hosts = issue::server_hosts(&self.cluster, hosts);
         self.ensure("server", self.current().for_servers(), &hosts, now, || {
@@ -228,7 +228,7 @@ impl Pki {
     /// Returns the certificate for connections between the stores of replicas, like [`Pki::server`].
     ///
     /// # Errors
-    /// [`PkiError`].
+    /// [`PkiError`] if the certificate cannot be issued, or its files cannot be read or written.
     pub fn replica(&self, hosts: &[String], now: SystemTime) -> Result<CertificateFiles, PkiError> {
         let hosts = issue::server_hosts(&self.cluster, hosts);
         self.ensure("replica", self.current().for_servers(), &hosts, now, || {
@@ -239,7 +239,7 @@ impl Pki {
     /// Returns the client certificate of the apiserver. Creates it if it is missing or due for renewal.
     ///
     /// # Errors
-    /// [`PkiError`].
+    /// [`PkiError`] if the certificate cannot be issued, or its files cannot be read or written.
     pub fn admin(&self, now: SystemTime) -> Result<CertificateFiles, PkiError> {
         let user = User::Admin.common_name(&self.cluster);
         self.ensure("admin", self.current().for_clients(), &[], now, || {
@@ -250,7 +250,7 @@ impl Pki {
     /// Creates a private key and a certificate for a user of this cluster.
     ///
     /// # Errors
-    /// [`PkiError`].
+    /// [`PkiError`] if the certificate cannot be issued.
     pub fn issue_client(&self, user: &User, now: SystemTime) -> Result<Credentials, PkiError> {
         let key = KeyPair::generate()?;
         let params = issue::user(&self.cluster, user, ADMIN_VALIDITY, now)?;
@@ -293,7 +293,7 @@ impl Pki {
     /// Encrypts a secret for the record `name`. Only apiservers of this cluster can open it.
     ///
     /// # Errors
-    /// [`SealError`].
+    /// [`SealError`] if the encryption fails.
     pub fn seal(&self, name: &str, secret: &[u8]) -> Result<String, SealError> {
         // Replicas without the new CA have this key.
         self.current().for_servers().sealing_key.seal(name, secret)
@@ -302,7 +302,7 @@ impl Pki {
     /// Like [`Pki::seal`], for replicas that have the CA in use.
     ///
     /// # Errors
-    /// [`SealError`].
+    /// [`SealError`] if the encryption fails.
     pub fn seal_with_ca_in_use(&self, name: &str, secret: &[u8]) -> Result<String, SealError> {
         self.current().for_clients().sealing_key.seal(name, secret)
     }
@@ -310,7 +310,7 @@ impl Pki {
     /// Opens the value of the record `name`.
     ///
     /// # Errors
-    /// [`SealError::OtherKey`].
+    /// [`SealError::OtherKey`] if the value is damaged, or was sealed for another record or with another CA.
     pub fn open_sealed(&self, name: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         let authority = self.current();
         let mut signers = authority.signers.iter();
@@ -380,7 +380,7 @@ impl Credentials {
     /// Writes `ca.crt`, `client.crt` and `client.key` into `dir`, with mode 0600.
     ///
     /// # Errors
-    /// [`PkiError::File`].
+    /// [`PkiError::File`] if a file cannot be written.
     pub fn write_to(&self, dir: &Path) -> Result<(), PkiError> {
         for (name, text) in
             [("client.key", &self.key), ("client.crt", &self.certificate), ("ca.crt", &self.ca)]

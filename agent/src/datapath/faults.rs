@@ -148,7 +148,7 @@ impl Faults {
     /// Adds a fault. One with the same ID is replaced.
     ///
     /// # Errors
-    /// [`FaultError::TooMany`]
+    /// [`FaultError::TooMany`] if the node has no room for another fault.
     pub(crate) fn insert(&mut self, wanted: WantedFault, deadline: Duration) -> Result<(), FaultError> {
         let id = wanted.request.id.clone();
         let is_free = |number: &u32| self.0.values().all(|fault| fault.number != *number);

@@ -197,7 +197,7 @@ impl Reconciler {
     /// Handles events until `stop`. Maps, programs and routes stay in the kernel.
     ///
     /// # Errors
-    /// [`NetworkChanged`].
+    /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), NetworkChanged> {
         let mut batch = Vec::with_capacity(BATCH_LEN);
         let mut audit = interval(AUDIT_INTERVAL);
@@ -390,7 +390,7 @@ impl Reconciler {
     /// Looks for changes by other programs: deleted interfaces, missing routes, kernel parameters.
     ///
     /// # Errors
-    /// [`NetworkChanged`].
+    /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
     async fn audit(&mut self) -> Result<(), NetworkChanged> {
         self.datapath.check_overlay().await?;
         self.datapath.check_kernel_parameters(self.endpoints.cidr().has_ipv6());
@@ -416,7 +416,7 @@ impl Reconciler {
     /// Reads the addresses of the node, which other programs may change.
     ///
     /// # Errors
-    /// [`NetworkChanged::Uplinks`]
+    /// [`NetworkChanged::Uplinks`] if an uplink or its address has changed.
     async fn check_addresses(&mut self) -> Result<(), NetworkChanged> {
         let has_ipv6 = self.endpoints.cidr().has_ipv6();
         if let Some(addresses) = self.datapath.check_addresses(has_ipv6).await? {

@@ -89,7 +89,7 @@ impl StateDir {
     /// Saves the node's `PodCIDR`.
     ///
     /// # Errors
-    /// [`StateError::Io`].
+    /// [`StateError::Io`] if the file cannot be written.
     pub(crate) fn save_pod_cidr(&self, cidr: PodCidr) -> Result<(), StateError> {
         let pod_cidr6 = cidr.prefixes().nth(1).map(|second| second.to_string());
         write(&self.folder, NODE, &NodeState { pod_cidr: cidr.first().to_string(), pod_cidr6 })
@@ -98,7 +98,7 @@ impl StateDir {
     /// Deletes the saved `PodCIDR`, so that the next agent reads it from the store.
     ///
     /// # Errors
-    /// [`StateError::Io`].
+    /// [`StateError::Io`] if the file cannot be deleted.
     pub(crate) fn forget_pod_cidr(&self) -> Result<(), StateError> {
         let path = self.folder.join(NODE);
         fs::remove_file(&path).map_err(failed("remove", &path))
@@ -107,7 +107,7 @@ impl StateDir {
     /// Reads all endpoints, in no order.
     ///
     /// # Errors
-    /// [`StateError::Io`] or [`StateError::Malformed`].
+    /// [`StateError::Io`] or [`StateError::Malformed`] if a file cannot be read or parsed.
     pub(crate) fn endpoints(&self) -> Result<Vec<EndpointRecord>, StateError> {
         let folder = self.folder.join(ENDPOINTS);
         let mut records = Vec::new();
@@ -124,7 +124,7 @@ impl StateDir {
     /// Saves an endpoint and replaces one with the same id.
     ///
     /// # Errors
-    /// [`StateError::Io`].
+    /// [`StateError::Io`] if the file cannot be written.
     pub(crate) fn save_endpoint(&self, record: &EndpointRecord) -> Result<(), StateError> {
         write(&self.folder.join(ENDPOINTS), &format!("{}{SUFFIX}", record.id), record)
     }
@@ -132,7 +132,7 @@ impl StateDir {
     /// Deletes an endpoint, if it exists.
     ///
     /// # Errors
-    /// [`StateError::Io`].
+    /// [`StateError::Io`] if the file cannot be deleted.
     pub(crate) fn delete_endpoint(&self, id: u16) -> Result<(), StateError> {
         let folder = self.folder.join(ENDPOINTS);
         let path = folder.join(format!("{id}{SUFFIX}"));

@@ -272,7 +272,7 @@ impl DatapathWriter {
     /// them.
     ///
     /// # Errors
-    /// [`NetworkChanged::Uplinks`]
+    /// [`NetworkChanged::Uplinks`] if an uplink or its address has changed.
     pub(crate) async fn check_addresses(
         &self,
         has_ipv6: bool,

@@ -92,7 +92,7 @@ impl RouteChange {
 /// Reads this agent's routes from the kernel.
 ///
 /// # Errors
-/// [`NetlinkError`].
+/// [`NetlinkError`] if the kernel refuses the request.
 pub(crate) async fn read(netlink: &Netlink) -> Result<RouteTable, NetlinkError> {
     Ok(netlink.routes().await?.iter().filter_map(from_message).collect())
 }
@@ -100,7 +100,7 @@ pub(crate) async fn read(netlink: &Netlink) -> Result<RouteTable, NetlinkError> 
 /// Executes a change in the kernel.
 ///
 /// # Errors
-/// [`NetlinkError`].
+/// [`NetlinkError`] if the kernel refuses the request.
 pub(crate) async fn apply(netlink: &Netlink, change: RouteChange) -> Result<(), NetlinkError> {
     match change {
         RouteChange::Add(prefix, route) => {

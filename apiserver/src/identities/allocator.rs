@@ -134,7 +134,7 @@ impl IdentityAllocator {
     /// labels.
     ///
     /// # Errors
-    /// [`Exhausted`].
+    /// [`Exhausted`] if all numbers of the cluster are in use.
     pub fn next_free(&self) -> Result<NumericIdentity, Exhausted> {
         let free = [self.fresh, self.lowest_free].into_iter().find(|number| self.range.contains(number));
         if let Some(number) = free {

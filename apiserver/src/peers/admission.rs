@@ -87,7 +87,7 @@ const MAX_DRAINS_BYTES: usize = 256 << 10;
 /// A peer can only drain itself: the record has no names of other clusters, and agents apply it to the peer's backends.
 ///
 /// # Errors
-/// [`RecordError`].
+/// [`RecordError`] if the peer's record is malformed.
 pub fn admit_drains(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     let key = Drains::key().to_string();
     if value.len() > MAX_DRAINS_BYTES {
@@ -100,7 +100,7 @@ pub fn admit_drains(value: &[u8]) -> Result<Vec<u8>, RecordError> {
 /// Returns the labels that a peer asks for, without those beyond the limits.
 ///
 /// # Errors
-/// [`RecordError`].
+/// [`RecordError`] if the peer's record is malformed.
 pub(super) fn admit_wanted_labels(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     let wanted = WantedLabels::decode(&WantedLabels::key().to_string(), value)?;
     Ok(WantedLabels::limited(wanted.keys, WantedLabels::MAX_KEYS).encode())

@@ -155,7 +155,7 @@ impl KeyFiles {
     /// It replaces an earlier key that has no certificate yet. The key in use stays.
     ///
     /// # Errors
-    /// [`KeyFilesError`].
+    /// [`KeyFilesError`] if the key cannot be created or saved.
     pub fn request(&self, peer: &ClusterName) -> Result<KeyRequest, KeyFilesError> {
         let created = KeyRequest::new()?;
         self.set_requested(peer, &created.key)?;

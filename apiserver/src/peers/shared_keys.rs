@@ -43,7 +43,7 @@ impl SharedKeys {
     /// [`install`](Self::install) the certificate.
     ///
     /// # Errors
-    /// [`SharedKeysError`].
+    /// [`SharedKeysError`] if a key file or the store cannot be used.
     pub async fn request(&self, peer: &ClusterName) -> Result<String, SharedKeysError> {
         let created = self.files.request(peer)?;
         // A request without an answer expires.
@@ -55,7 +55,7 @@ impl SharedKeys {
     /// Puts the requested key and its certificate into use, here and on all replicas.
     ///
     /// # Errors
-    /// [`SharedKeysError`]; see [`KeyFiles::install`].
+    /// If the store cannot be written, or as [`KeyFiles::install`].
     pub async fn install(
         &self,
         peer: &ClusterName,
@@ -78,7 +78,7 @@ impl SharedKeys {
     /// Writes the key in use, its certificate and the CA for the other replicas.
     ///
     /// # Errors
-    /// [`SharedKeysError`].
+    /// [`SharedKeysError`] if a key file or the store cannot be used.
     pub async fn share(&self, peer: &ClusterName) -> Result<(), SharedKeysError> {
         if let Some(key) = self.files.get(peer) {
             self.put(&peer_key_key(peer), &key.encode(), None).await?;

@@ -114,7 +114,7 @@ impl Certificate {
     /// Checks that this is a self-signed CA certificate that is valid now.
     ///
     /// # Errors
-    /// [`CertificateError`].
+    /// [`CertificateError`] with the first condition that does not hold.
     pub fn check_ca(&self, now: SystemTime) -> Result<(), CertificateError> {
         let parsed = self.parsed();
         let can_sign =
@@ -135,7 +135,7 @@ impl Certificate {
     /// Checks that `ca` signed the certificate, and that it is valid now.
     ///
     /// # Errors
-    /// [`CertificateError`].
+    /// [`CertificateError`] with the first condition that does not hold.
     pub fn check_signed_by(&self, ca: &Self, now: SystemTime) -> Result<(), CertificateError> {
         if !self.is_signed_by(ca) {
             return Err(CertificateError::OtherCa { fingerprint: ca.fingerprint() });
@@ -153,7 +153,7 @@ impl Certificate {
     /// Checks that a store with the CA `ca` accepts the certificate for the user `user`.
     ///
     /// # Errors
-    /// [`CertificateError`].
+    /// [`CertificateError`] with the first condition that does not hold.
     pub fn check_client(&self, user: &str, ca: &Self, now: SystemTime) -> Result<(), CertificateError> {
         self.check_signed_by(ca, now)?;
         let is_client =

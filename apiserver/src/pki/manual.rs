@@ -14,7 +14,7 @@ impl Pki {
     /// Keeps a copy of a `certificate` (PEM) of [`Pki::issue_client`].
     ///
     /// # Errors
-    /// [`PkiError::File`].
+    /// [`PkiError::File`] if the copy cannot be written.
     pub fn keep_manual(&self, user: &User, certificate: &str) -> Result<(), PkiError> {
         if self.manual_users().contains(&user.common_name(&self.cluster)) {
             create_private_dir(&self.dir.join(FOLDER))?;
@@ -26,7 +26,7 @@ impl Pki {
     /// Deletes the copy of a certificate that is revoked.
     ///
     /// # Errors
-    /// [`PkiError::File`].
+    /// [`PkiError::File`] if the copy cannot be read or deleted.
     pub fn forget_manual(&self, revoked: &Certificate) -> Result<(), PkiError> {
         let key = revoked.client_key();
         if self.manual().any(|copy| copy.client_key() == key) {

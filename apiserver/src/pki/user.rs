@@ -29,7 +29,7 @@ impl User {
     /// Parses the common name of a certificate. `cluster` is the cluster of the store.
     ///
     /// # Errors
-    /// [`UnknownUser`].
+    /// [`UnknownUser`] if the name has no known role, or names another cluster.
     pub fn parse(cluster: &ClusterName, name: &str) -> Result<Self, UnknownUser> {
         let unknown = || UnknownUser { name: name.to_owned(), cluster: cluster.clone() };
         let (role, of) = name.split_once('-').ok_or_else(unknown)?;

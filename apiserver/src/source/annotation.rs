@@ -35,7 +35,7 @@ pub enum AnnotationError {
 /// Finds an object in a directory, and sets its annotation in a copy of the text.
 ///
 /// # Errors
-/// [`AnnotationError`]
+/// [`AnnotationError`] if the object is not found, or its text cannot be changed safely.
 pub fn annotate(
     dir: &Path,
     id: &ObjectId,

@@ -4,7 +4,7 @@
 //! admin/replace_ca.rs ── seals ─► landbridge/config/certificate-authority ── opens ─► pki/ of each replica
 //! ```
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Backoff, ClientError, FeedEvent, KvClient};
@@ -34,7 +34,7 @@ pub enum CaError {
 /// [`receive`], so that two replicas cannot start with different CAs.
 ///
 /// # Errors
-/// [`CaError`].
+/// [`CaError`] if the store or the files of the CA cannot be used.
 pub(crate) async fn share(
     pki: &Pki,
     store: &KvClient,
@@ -54,7 +54,7 @@ pub(crate) async fn share(
 /// Puts the last step that a replica has shared into use. Returns its revision, 0 if there is none.
 ///
 /// # Errors
-/// [`CaError`].
+/// [`CaError`] if the store or the files of the CA cannot be used.
 pub(crate) async fn receive(pki: &Pki, store: &KvClient, now: SystemTime) -> Result<i64, CaError> {
     let Some(record) = store.get(&certificate_authority_key().to_string()).await? else { return Ok(0) };
     let files = serde_json::from_slice(&pki.open_sealed(&record.key, &record.value)?)?;

@@ -193,7 +193,7 @@ impl Datapath {
     /// Number of entries in the map `sockets`, which the programs fill.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn used_by_sockets(&self) -> Result<u32, MapError> {
         self.socket_map.count()
     }
@@ -320,7 +320,7 @@ impl Datapath {
     /// Detaches the endpoint programs from `interface`. Does nothing if there are none.
     ///
     /// # Errors
-    /// [`DatapathError::Detach`], [`DatapathError::Directory`].
+    /// If the kernel refuses to detach a program, or a pin cannot be deleted.
     pub fn detach_endpoint(&mut self, interface: &str) -> Result<(), DatapathError> {
         let directories = hooks::directories(&self.endpoint_links())?;
         let of_interface = directories
@@ -334,7 +334,7 @@ impl Datapath {
     /// Names of the existing interfaces with endpoint programs.
     ///
     /// # Errors
-    /// [`DatapathError::Directory`].
+    /// [`DatapathError::Directory`] if the directory of pins cannot be read.
     pub fn attached_endpoints(&self) -> Result<Vec<String>, DatapathError> {
         let directories = hooks::directories(&self.endpoint_links())?;
         let attached = directories.iter().filter(|directory| {
@@ -369,7 +369,7 @@ impl Datapath {
     /// index of the interface.
     ///
     /// # Errors
-    /// [`DatapathError`].
+    /// [`DatapathError`] if the interface does not exist, or the kernel refuses the program.
     pub fn attach_delay(&mut self, interface: &str) -> Result<u32, DatapathError> {
         let links = self.pins.join(DELAY);
         let attachment = self.attachment;
@@ -382,7 +382,7 @@ impl Datapath {
     /// Detaches the programs that inject faults. Does nothing if there are none.
     ///
     /// # Errors
-    /// [`DatapathError::Detach`], [`DatapathError::Directory`].
+    /// If the kernel refuses to detach a program, or a pin cannot be deleted.
     pub fn detach_faults(&mut self) -> Result<(), DatapathError> {
         hooks::remove_others(&self.pins.join(FAULTS), &[], &FAULT_PROGRAMS)?;
         hooks::remove_others(&self.pins.join(DELAY), &[], &DELAY_PROGRAMS)
@@ -429,7 +429,7 @@ impl Datapath {
     /// The kernel keeps the maps while a process has them open.
     ///
     /// # Errors
-    /// [`DatapathError::Detach`], [`DatapathError::Directory`].
+    /// If the kernel refuses to detach a program, or a pin cannot be deleted.
     pub fn remove(pins: &Path) -> Result<(), DatapathError> {
         for version in hooks::directories(pins)? {
             for (links, programs) in [

@@ -179,7 +179,7 @@ impl DatapathMaps {
     /// Packets and bytes with this reason and direction since the maps were created, over all CPUs.
     ///
     /// # Errors
-    /// [`DatapathError::Map`].
+    /// [`DatapathError::Map`] if the kernel refuses to read the map.
     pub fn count(&self, reason: Reason, direction: Direction) -> Result<TrafficCount, DatapathError> {
         let index = metrics_index(reason, direction);
         debug_assert!(index < METRICS_LEN);
@@ -193,7 +193,7 @@ impl DatapathMaps {
     /// All counters since the maps were created, over all CPUs. Omits zeros.
     ///
     /// # Errors
-    /// [`DatapathError::Map`].
+    /// [`DatapathError::Map`] if the kernel refuses to read the map.
     pub fn counts(&self) -> Result<Vec<(Reason, Direction, TrafficCount)>, DatapathError> {
         let mut counts = Vec::new();
         for reason in (0..=u8::MAX).map(Reason) {

@@ -77,7 +77,7 @@ impl Events {
     /// Starts or renews a subscription. Unread events of an earlier subscription stay in the ring buffer.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to write the map.
     pub fn listen(&mut self, interest: &Subscription<'_>) -> Result<(), MapError> {
         let nanoseconds = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let arrivals = if interest.arrivals { EventControl::ARRIVALS } else { 0 };
@@ -104,7 +104,7 @@ impl Events {
     /// in any case.
     ///
     /// # Errors
-    /// [`MapError::Wait`].
+    /// [`MapError::Wait`] if polling the ring buffer fails.
     pub fn wait(&self, timeout: Duration) -> Result<bool, MapError> {
         let timeout = Timespec::try_from(timeout).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
         let mut ring = [PollFd::new(&self.ring, PollFlags::IN)];
@@ -118,7 +118,7 @@ impl Events {
     /// Returns the number of lost events.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn lost(&self) -> Result<LostEvents, MapError> {
         let by_cpu = self.budget.get(&0, 0).map_err(MapError::reading(EVENT_BUDGET))?;
         Ok(by_cpu.iter().fold(LostEvents::default(), |sum, budget| LostEvents {

@@ -184,7 +184,7 @@ pub(crate) fn of_lru_map(map: LruMap, sizes: &MapSizes) -> (&'static str, MapSpe
 /// Reads the specification of the map that is pinned at `path`.
 ///
 /// # Errors
-/// [`MapError::Kernel`].
+/// [`MapError::Kernel`] if the pin cannot be opened.
 pub(crate) fn read(name: &'static str, path: &Path) -> Result<MapSpec, MapError> {
     MapInfo::from_pin(path).and_then(|info| MapSpec::of_map(&info)).map_err(MapError::reading(name))
 }
@@ -194,7 +194,7 @@ pub(crate) fn read(name: &'static str, path: &Path) -> Result<MapSpec, MapError>
 /// The kernel does not check this: a program would read the entries of another map as its own.
 ///
 /// # Errors
-/// [`DatapathError::MapMismatch`].
+/// [`DatapathError::MapMismatch`] if the specifications differ.
 pub(crate) fn check_pinned(name: &'static str, path: &Path, wanted: MapSpec) -> Result<(), DatapathError> {
     if !path.exists() {
         return Ok(());

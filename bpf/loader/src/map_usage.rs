@@ -64,7 +64,7 @@ impl MapUsage {
     /// The other maps have no such source.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn in_use(&self) -> Result<[InUse; 4], MapError> {
         let now = now();
         let [mut connections, mut to_services, mut masqueraded, mut local_backends] = [0u32; 4];
@@ -103,7 +103,7 @@ impl MapUsage {
     /// evicted.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn unwritten(&self) -> Result<[(LruMap, u64); LruMap::ALL.len()], MapError> {
         let mut counts = LruMap::ALL.map(|map| (map, 0));
         for (map, count) in &mut counts {

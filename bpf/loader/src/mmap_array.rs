@@ -39,7 +39,7 @@ impl<V: Pod> MmapArray<V> {
     /// Maps the whole array.
     ///
     /// # Errors
-    /// [`MapError::Mmap`].
+    /// [`MapError::Mmap`] if the kernel refuses the mapping.
     pub(crate) fn new(name: &'static str, len: u32, map: &Map) -> Result<Self, MapError> {
         let failed = |source| MapError::Mmap { map: name, source };
         let Map::Array(array) = map else { return Err(failed(std::io::ErrorKind::InvalidInput.into())) };

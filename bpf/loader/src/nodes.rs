@@ -40,7 +40,7 @@ impl Nodes<'_> {
     /// Returns all nodes.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn entries(&self) -> Result<BTreeMap<NodeNumber, NodeEntry>, MapError> {
         let all = (0..).map(NodeNumber).zip(self.map.iter());
         let set = all.filter(|(_, node)| !node.as_ref().is_ok_and(|node| *node == NodeEntry::default()));

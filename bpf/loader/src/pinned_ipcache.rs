@@ -27,7 +27,7 @@ impl PinnedIpcache {
     /// Returns the current entry of an address.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn get(&self, address: &Address) -> Result<Option<IpcacheEntry>, MapError> {
         self.0.get(address)
     }

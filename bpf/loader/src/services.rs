@@ -237,7 +237,7 @@ impl Services<'_> {
     /// Removes a service. Returns whether it existed. Its address is not translated any more.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to read or write a map.
     pub fn remove(&mut self, key: &ServiceKey) -> Result<bool, MapError> {
         let Some(old) = self.maps.services.get(key)? else { return Ok(false) };
         let removed = self.maps.services.remove(key)?;
@@ -248,7 +248,7 @@ impl Services<'_> {
     /// Returns all services with their settings and sorted backends.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to read or write a map.
     pub fn entries(&self) -> Result<BTreeMap<ServiceKey, (ServiceSettings, Vec<Backend>)>, MapError> {
         let services = self.maps.services.entries()?.into_iter();
         Ok(services.map(|(key, entry)| (key, self.maps.resolved(&entry))).collect())

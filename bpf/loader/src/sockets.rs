@@ -89,7 +89,7 @@ impl ConnectedSockets {
     /// Returns the pairs of service and backend that any socket of the node is connected to.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn translations(&self) -> Result<BTreeSet<SocketTranslation>, MapError> {
         let mut found = BTreeSet::new();
         batch::read(self.connected.map().fd().as_fd(), |_: u32, socket: ConnectedSocket| {
@@ -109,7 +109,7 @@ impl ConnectedSockets {
     /// The socket may have been closed or connected again since.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn translation(&self, cookie: u64) -> Result<Option<SocketTranslation>, MapError> {
         let socket =
             self.connected.get(&ConnectedSocket::index(cookie), 0).map_err(MapError::reading(CONNECTED))?;

@@ -102,7 +102,7 @@ impl Trial {
     /// Loads the programs and creates their maps.
     ///
     /// # Errors
-    /// [`DatapathError`].
+    /// [`DatapathError`] if the kernel refuses a program or a map.
     pub fn load(build: Build, config: NodeConfig, sizes: &MapSizes) -> Result<Self, DatapathError> {
         Self::of(datapath::load(build, &[], config, sizes)?, &config, sizes)
     }
@@ -130,7 +130,7 @@ impl Trial {
     /// The hash is pinned in `directory`, on a bpf filesystem, until the programs are loaded.
     ///
     /// # Errors
-    /// [`DatapathError`].
+    /// [`DatapathError`] if the kernel refuses a program or a map.
     pub fn load_with_small_hash(
         config: NodeConfig,
         sizes: &MapSizes,
@@ -149,7 +149,7 @@ impl Trial {
     /// Attaches the socket programs to a cgroup. Pins their links in `directory`, on a bpf filesystem.
     ///
     /// # Errors
-    /// [`DatapathError`].
+    /// [`DatapathError`] if the cgroup cannot be opened, or a program cannot be attached or pinned.
     pub fn attach_sockets(&mut self, directory: &Path, cgroup: &Path) -> Result<(), DatapathError> {
         hooks::attach_cgroup(&mut self.object, directory, cgroup)
     }
@@ -157,7 +157,7 @@ impl Trial {
     /// Removes a program for tail calls.
     ///
     /// # Errors
-    /// [`DatapathError::Map`].
+    /// [`DatapathError::Map`] if the kernel refuses to write the map.
     pub fn remove_step(&mut self, step: Step) -> Result<(), DatapathError> {
         tail_calls::clear(&mut self.object, step)
     }

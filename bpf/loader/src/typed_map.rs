@@ -140,7 +140,7 @@ impl<K: Pod + Ord + Default, V: Pod + Default> TypedMap<'_, K, V> {
     /// Inserts or replaces an entry. Readers see either the old or the new value.
     ///
     /// # Errors
-    /// [`MapError::Full`], or [`MapError::Kernel`].
+    /// [`MapError::Full`] if there is no room for a new key, and [`MapError::Kernel`] for other refusals.
     pub fn upsert(&mut self, key: &K, value: &V) -> Result<(), MapError> {
         let _change = Change::of(self.generation)?;
         self.map.upsert(key, value)
@@ -149,7 +149,7 @@ impl<K: Pod + Ord + Default, V: Pod + Default> TypedMap<'_, K, V> {
     /// Removes an entry. Returns whether it existed.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses the call.
     pub fn remove(&mut self, key: &K) -> Result<bool, MapError> {
         let _change = Change::of(self.generation)?;
         self.map.remove(key)
@@ -179,7 +179,7 @@ impl<K: Pod + Ord + Default, V: Pod + Default> TypedMap<'_, K, V> {
     /// For a trie it reads all entries, because the kernel cannot look up the exact key.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses the call.
     pub fn get(&self, key: &K) -> Result<Option<V>, MapError> {
         self.map.get(key)
     }
@@ -187,7 +187,7 @@ impl<K: Pod + Ord + Default, V: Pod + Default> TypedMap<'_, K, V> {
     /// Returns all entries, with one system call for a thousand of them.
     ///
     /// # Errors
-    /// [`MapError::Kernel`].
+    /// [`MapError::Kernel`] if the kernel refuses the call.
     pub fn entries(&self) -> Result<BTreeMap<K, V>, MapError> {
         self.map.entries()
     }

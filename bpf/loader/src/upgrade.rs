@@ -36,7 +36,7 @@ pub(crate) fn directory(pins: &Path) -> PathBuf {
 /// Moves the maps of this version to `v<schema>-resized` if one of them does not have the wanted size.
 ///
 /// # Errors
-/// [`DatapathError::Directory`], [`DatapathError::Map`].
+/// [`DatapathError::Directory`] or [`DatapathError::Map`] if a pin cannot be read or moved.
 pub(crate) fn set_aside_resized(pins: &Path, sizes: &MapSizes) -> Result<(), DatapathError> {
     let (maps, aside) = (directory(pins).join(MAPS), pins.join(format!("v{SCHEMA}{RESIZED}")).join(MAPS));
     let mut is_resized = false;
@@ -87,7 +87,7 @@ pub(crate) fn older(pins: &Path) -> Result<Vec<(u32, PathBuf)>, DatapathError> {
 /// Moves links, and maps that can be kept, from an older version to this one.
 ///
 /// # Errors
-/// [`DatapathError::Directory`], [`DatapathError::Map`].
+/// [`DatapathError::Directory`] or [`DatapathError::Map`] if a pin cannot be read or moved.
 pub(crate) fn move_pins(
     (schema, older): &(u32, PathBuf),
     current: &Path,
@@ -120,7 +120,7 @@ pub(crate) fn move_pins(
 /// Deletes the pins of older versions.
 ///
 /// # Errors
-/// [`DatapathError::Directory`].
+/// [`DatapathError::Directory`] if a pin cannot be deleted.
 pub(crate) fn delete(older: &[(u32, PathBuf)]) -> Result<(), DatapathError> {
     older.iter().try_for_each(|(_, directory)| remove_directory(directory))
 }

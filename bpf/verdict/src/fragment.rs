@@ -22,7 +22,7 @@ pub trait Fragments {
     /// Calls [`fill_in_ports`] with this map.
     ///
     /// # Errors
-    /// [`Reason::FRAGMENT_NOT_FOUND`].
+    /// [`Reason::FRAGMENT_NOT_FOUND`] if the first fragment has not been seen.
     #[inline(always)]
     fn fill_in_ports(&self, flow: &mut Flow) -> Result<(), Reason> {
         fill_in_ports(self, flow)
@@ -49,7 +49,7 @@ fn key(flow: &Flow) -> FragmentKey {
 /// Fills in the ports of a later fragment. Does nothing for other packets.
 ///
 /// # Errors
-/// [`Reason::FRAGMENT_NOT_FOUND`].
+/// [`Reason::FRAGMENT_NOT_FOUND`] if the first fragment has not been seen.
 #[inline(always)]
 pub fn fill_in_ports<F: Fragments + ?Sized>(fragments: &F, flow: &mut Flow) -> Result<(), Reason> {
     if flow.fragment != Fragment::LATER {

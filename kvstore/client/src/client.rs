@@ -64,7 +64,7 @@ impl KvClient {
     /// Lists then use smaller pages, and a feed lists its keys again if it cannot receive a batch of events.
     ///
     /// # Errors
-    /// [`OptionsError`].
+    /// As [`Self::new`].
     pub fn untrusted(options: ClientOptions) -> Result<Self, OptionsError> {
         Self::with_limit(options, MAX_UNTRUSTED_MESSAGE_BYTES, Rng::new())
     }
@@ -72,7 +72,7 @@ impl KvClient {
     /// Like [`Self::new`], with reproducible randomness for tests.
     ///
     /// # Errors
-    /// [`OptionsError`].
+    /// As [`Self::new`].
     pub fn with_seed(options: ClientOptions, seed: u64) -> Result<Self, OptionsError> {
         Self::with_limit(options, MAX_MESSAGE_BYTES, Rng::with_seed(seed))
     }
@@ -96,7 +96,7 @@ impl KvClient {
     /// Reads the current version of a key (linearizable). `None` if it does not exist.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn get(&self, key: &str) -> Result<Option<KeyValue>, ClientError> {
         let send = |response: PbRangeResponse| only(key, response.kvs);
         self.range("get", key, key.as_bytes().to_vec(), GetOptions::new(), send).await
@@ -237,7 +237,7 @@ impl KvClient {
     /// 0 means that the key must not exist.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn replace(
         &self,
         key: &str,
@@ -255,7 +255,7 @@ impl KvClient {
     /// Deletes a key. Returns whether it existed.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn delete(&self, key: &str) -> Result<bool, ClientError> {
         let deleted = self.delete_range("delete", key, key.as_bytes().to_vec(), DeleteOptions::new()).await?;
         Ok(deleted > 0)
@@ -264,7 +264,7 @@ impl KvClient {
     /// Deletes all keys with `prefix` at one revision. Returns their number.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn delete_prefix(&self, prefix: &str) -> Result<i64, ClientError> {
         let KeyRange { start, end } = KeyRange::of_prefix(prefix);
         self.delete_range("delete prefix", prefix, start, DeleteOptions::new().with_range(end)).await
@@ -319,7 +319,7 @@ impl KvClient {
     /// Checks that the store serves linearizable reads, with the cheapest one, and measures the round trip.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn probe(&self) -> Result<Probe, ClientError> {
         let asked = Instant::now();
         let check = |response: PbRangeResponse| {
@@ -336,7 +336,7 @@ impl KvClient {
     /// `ttl` is rounded up to seconds, and the store may grant more.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn keep_lease(&self, ttl: Duration) -> Result<LeaseKeeper, ClientError> {
         lease::grant(self.requests.clone(), ttl).await
     }

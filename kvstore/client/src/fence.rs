@@ -30,7 +30,7 @@ impl Fence {
 /// Returns the response to the transaction that [`Fence::guard`] was given.
 ///
 /// # Errors
-/// [`ResponseError::LockLost`].
+/// [`ResponseError::LockLost`] if the client no longer holds the lock.
 pub(crate) fn guarded(response: PbTxnResponse) -> Result<PbTxnResponse, ResponseError> {
     if !response.succeeded {
         return Err(ResponseError::LockLost);

@@ -421,7 +421,7 @@ impl Engine {
     /// handles get an error.
     ///
     /// # Errors
-    /// [`ShutdownError`].
+    /// [`ShutdownError`] if a task has failed, or the last writes cannot be synced.
     pub async fn shutdown(self) -> Result<(), ShutdownError> {
         self.step_down().await;
         self.0.stop.cancel();

@@ -87,7 +87,7 @@ impl Server {
     /// Opens the store and serves it.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// [`StartError`] if the data directory, an address or a TLS file cannot be used.
     pub async fn start(options: ServerOptions) -> Result<Self, StartError> {
         Self::start_with(options, ServiceSettings::default()).await
     }
@@ -95,7 +95,7 @@ impl Server {
     /// Like [`Server::start`], with other limits and intervals than the defaults.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// As [`Server::start`].
     pub async fn start_with(options: ServerOptions, settings: ServiceSettings) -> Result<Self, StartError> {
         Self::start_on(options, settings, Platform::default()).await
     }
@@ -103,7 +103,7 @@ impl Server {
     /// Like [`Server::start_with`], with another file system and clock, for tests.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// As [`Server::start`].
     pub async fn start_on(
         options: ServerOptions,
         settings: ServiceSettings,

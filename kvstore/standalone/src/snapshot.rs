@@ -120,7 +120,7 @@ enum Task {
 /// Runs the command with the arguments after `snapshot`. Blocks.
 ///
 /// # Errors
-/// [`Failure`].
+/// [`Failure`] if the arguments are invalid, or a file cannot be read or written.
 pub(crate) fn run(arguments: impl Iterator<Item = String>) -> Result<(), Failure> {
     let text = match parse(arguments)? {
         Task::Help => HELP.to_owned(),

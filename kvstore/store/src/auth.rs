@@ -157,7 +157,7 @@ impl AuthStore {
     /// Everyone may do so while authentication is disabled.
     ///
     /// # Errors
-    /// [`AuthError`].
+    /// [`AuthError`] if authentication is on, and the user is anonymous, unknown or without the role `root`.
     pub fn check_root(&self, user: &str) -> Result<(), AuthError> {
         if !self.enabled {
             return Ok(());

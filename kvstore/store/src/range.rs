@@ -111,7 +111,7 @@ impl SortTarget {
 
 impl Store {
     /// # Errors
-    /// [`StoreError::EmptyKey`], [`StoreError::Range`].
+    /// [`StoreError::EmptyKey`] or [`StoreError::Range`] if the key is empty, or the revision is compacted or in the future.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
         request.range.validate()?;
         self.check_range(request)?;

@@ -127,7 +127,7 @@ impl Store {
     /// Creates a lease without keys. The leader's [`LeaseClock`](crate::LeaseClock) decides when it expires.
     ///
     /// # Errors
-    /// [`StoreError::LeaseExists`].
+    /// [`StoreError::LeaseExists`] if the ID is in use.
     pub fn grant_lease(&mut self, id: LeaseId, ttl_seconds: i64) -> Result<(), StoreError> {
         self.leases.grant(id, ttl_seconds)
     }
@@ -135,7 +135,7 @@ impl Store {
     /// Removes a lease, and deletes its keys in order, at one revision.
     ///
     /// # Errors
-    /// [`StoreError::LeaseNotFound`].
+    /// [`StoreError::LeaseNotFound`] if there is no lease with this ID.
     pub fn revoke_lease(&mut self, id: LeaseId) -> Result<(), StoreError> {
         let keys = self.leases.revoke(id)?;
         let mut write = Write::new(self);
@@ -201,7 +201,7 @@ impl PutRequest {
     /// Checks the parts of a put that do not depend on the state.
     ///
     /// # Errors
-    /// [`StoreError::EmptyKey`], [`StoreError::ValueProvided`], [`StoreError::LeaseProvided`].
+    /// If the key is empty, or the put has a value or a lease although it keeps the current one.
     pub fn validate(&self) -> Result<(), StoreError> {
         if self.key.is_empty() {
             return Err(StoreError::EmptyKey);

@@ -203,7 +203,7 @@ impl TxnRequest {
     /// Checks that neither branch puts a key twice, or puts and deletes a key.
     ///
     /// # Errors
-    /// [`StoreError::DuplicateKey`].
+    /// [`StoreError::DuplicateKey`] if one does.
     pub fn check_changes(&self) -> Result<(), StoreError> {
         Changes::of(&self.success)?;
         Changes::of(&self.failure)?;

@@ -153,7 +153,7 @@ impl Deployment {
     /// Finds a pod by its name.
     ///
     /// # Errors
-    /// [`DeploymentError::NoSuchPod`].
+    /// [`DeploymentError::NoSuchPod`] if the cluster runs none with this name.
     pub fn pod(&self, name: &str) -> Result<&RunningPod, DeploymentError> {
         let missing = || DeploymentError::NoSuchPod { cluster: self.cluster.clone(), pod: name.to_owned() };
         self.pods.iter().find(|pod| pod.name() == name).ok_or_else(missing)
@@ -248,7 +248,7 @@ impl Deployment {
     /// Kills all processes on the nodes and in the pods of the cluster.
     ///
     /// # Errors
-    /// [`DeploymentError::Lab`].
+    /// [`DeploymentError::Lab`] if a process does not end in time.
     pub fn kill(&self) -> Result<(), DeploymentError> {
         for agent in &self.agents {
             agent.node.kill()?;

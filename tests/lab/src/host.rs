@@ -181,7 +181,7 @@ impl Host {
     /// Pauses all processes of the host, and of the pods of a node.
     ///
     /// # Errors
-    /// [`LabError::Io`] or [`LabError::TimedOut`].
+    /// [`LabError::Io`] or [`LabError::TimedOut`] if the cgroup cannot be written, or does not reach the state in time.
     pub fn pause(&self) -> Result<(), LabError> {
         cgroup::freeze(&self.cgroup, true)
     }
@@ -189,7 +189,7 @@ impl Host {
     /// Resumes paused processes.
     ///
     /// # Errors
-    /// [`LabError::Io`] or [`LabError::TimedOut`].
+    /// [`LabError::Io`] or [`LabError::TimedOut`] if the cgroup cannot be written, or does not reach the state in time.
     pub fn resume(&self) -> Result<(), LabError> {
         cgroup::freeze(&self.cgroup, false)
     }
@@ -206,7 +206,7 @@ impl Host {
     /// Kills all processes of the host and of the pods of a node, and waits until they are gone.
     ///
     /// # Errors
-    /// [`LabError::Io`] or [`LabError::TimedOut`].
+    /// [`LabError::Io`] or [`LabError::TimedOut`] if the cgroup cannot be written, or does not reach the state in time.
     pub fn kill(&self) -> Result<(), LabError> {
         cgroup::kill(&self.cgroup)
     }

@@ -109,7 +109,7 @@ impl SimulatedKubernetesApi {
     /// Writes a kubeconfig file for clients.
     ///
     /// # Errors
-    /// [`LabError::Io`] or [`LabError::DiskFull`].
+    /// [`LabError::Io`] or [`LabError::DiskFull`] if the file cannot be written.
     pub fn write_kubeconfig(&self, path: &Path) -> Result<(), LabError> {
         let name = "simulation";
         let config = json!({

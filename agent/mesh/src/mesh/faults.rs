@@ -43,7 +43,7 @@ impl Mesh {
     /// Returns the targets of a fault that acts on packets between this node and `part`. Without any, the part is this node.
     ///
     /// # Errors
-    /// [`UnknownPart`]
+    /// [`UnknownPart`] if the mesh has no such cluster, node or service.
     pub fn fault_targets(&self, part: &ClusterPart) -> Result<BTreeSet<FaultTarget>, UnknownPart> {
         let ClusterPart { cluster, part } = part;
         let records = self.records_of(cluster);

@@ -27,7 +27,7 @@ impl Mesh {
     /// Returns the cluster IP and a TCP port of a service, IPv4 first. `port` is 0 for the only one.
     ///
     /// # Errors
-    /// [`ServiceAddressError`].
+    /// [`ServiceAddressError`] if there is no such service or TCP port, or the port is ambiguous.
     pub fn service_address(
         &self,
         service: &NamespacedName,

@@ -45,7 +45,7 @@ impl EndpointTable {
     /// Reads the endpoints from disk.
     ///
     /// # Errors
-    /// [`StateError`].
+    /// [`StateError`] if a file cannot be read or is malformed.
     pub(crate) fn load(cidr: PodCidr, state: StateDir) -> Result<Self, StateError> {
         let mut records = state.endpoints()?;
         records.sort_by_key(|record| record.id);

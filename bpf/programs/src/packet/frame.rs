@@ -254,7 +254,7 @@ pub fn mac_addresses_of(endpoint: &Endpoint) -> &[u32; 3] {
 /// Sets the link-layer addresses and decrements the TTL, as a router does.
 ///
 /// # Errors
-/// [`Reason::WRITE_FAILED`]
+/// [`Reason::WRITE_FAILED`] if the packet cannot be changed.
 #[inline(always)]
 pub fn apply_hop(ctx: &TcContext, version: u8, links: &[u32; 3]) -> Result<(), Reason> {
     match apply_hop_global(ctx.skb.skb, u32::from(version), links) {

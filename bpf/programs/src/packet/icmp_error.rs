@@ -33,7 +33,7 @@ pub fn is_too_big(ctx: &TcContext, flow: &Flow, mtu: u32) -> bool {
 /// Returns the error for a packet that is too big for the tunnel to a node.
 ///
 /// # Errors
-/// [`Reason::NO_TUNNEL_ENDPOINT`].
+/// [`Reason::NO_TUNNEL_ENDPOINT`] if the node is unknown.
 #[inline(always)]
 pub fn tunnel_mtu_error(ctx: &TcContext, flow: &Flow, node: NodeNumber) -> Result<Option<IcmpError>, Reason> {
     if is_direct() || node == NodeNumber::NONE {

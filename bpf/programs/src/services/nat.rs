@@ -135,7 +135,7 @@ pub fn reverse_dnat(ctx: &TcContext, flow: &mut Flow, receiver: &Endpoint) -> Re
 /// client did not call a service.
 ///
 /// # Errors
-/// [`Reason::WRITE_FAILED`].
+/// [`Reason::WRITE_FAILED`] if the packet cannot be changed.
 #[inline(always)]
 pub fn reverse_dnat_external(ctx: &TcContext, flow: &mut Flow) -> Result<Option<ConntrackStatus>, Reason> {
     let mut service = ServiceFlow::default();
@@ -169,7 +169,7 @@ pub fn forget_external_flow(flow: &Flow) {
 /// own address.
 ///
 /// # Errors
-/// [`Reason::WRITE_FAILED`].
+/// [`Reason::WRITE_FAILED`] if the packet cannot be changed.
 #[inline(always)]
 pub fn hairpin_snat(ctx: &TcContext, flow: &mut Flow) -> Result<(), Reason> {
     let (hidden, port) = (hairpin_address(&flow.source), flow.source_port);

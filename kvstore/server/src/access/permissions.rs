@@ -79,7 +79,7 @@ impl Permissions {
     /// here.
     ///
     /// # Errors
-    /// [`AccessError`].
+    /// [`AccessError`] if the user may not.
     pub fn root(&self) -> Result<(), AccessError> {
         match self.scope {
             Scope::All => Ok(()),

@@ -207,7 +207,7 @@ impl BackupFile {
 /// Reads and checks a backup. Blocks.
 ///
 /// # Errors
-/// [`BackupError`].
+/// [`BackupError`] if the file cannot be read, is damaged, or has an unknown format.
 pub fn read_backup(path: &Path) -> Result<BackupFile, BackupError> {
     read_backup_on(&RealDisk, path)
 }
@@ -314,7 +314,7 @@ fn invalid(reason: String) -> BackupError {
 /// the same backup and with the same options.
 ///
 /// # Errors
-/// [`BackupError`].
+/// [`BackupError`] if the backup is unusable, or the data directory cannot be created.
 pub fn restore(backup: &BackupFile, options: &RestoreOptions) -> Result<(), BackupError> {
     restore_on(Arc::new(RealDisk), backup, options)
 }

@@ -275,7 +275,7 @@ impl Engine {
     /// Without an answer of a leader the question remains open, and the caller asks again later.
     ///
     /// # Errors
-    /// [`OpenError::DataLost`].
+    /// [`OpenError::DataLost`] if the cluster knows that this member has had data.
     pub(super) async fn confirm_first_start(&self) -> Result<(), OpenError> {
         if !self.may_have_lost_data() {
             return Ok(());

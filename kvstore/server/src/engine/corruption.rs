@@ -116,7 +116,7 @@ impl Engine {
     /// Checks that this member has the same data as the members that answer.
     ///
     /// # Errors
-    /// [`OpenError::Differs`].
+    /// [`OpenError::Differs`] if another member has different data at the same revision.
     pub(super) async fn check_at_start(&self) -> Result<(), OpenError> {
         let checksums = self.checksums(self.0.options.election_timeout).await;
         let own = self.0.identity.member_id;

@@ -19,7 +19,7 @@ use super::{EngineOptions, OpenError};
 /// Appends an entry that removes all other members. Call this before openraft uses the log.
 ///
 /// # Errors
-/// [`OpenError::Failed`].
+/// [`OpenError::Failed`] if the log cannot be read or written.
 pub(super) async fn force_new_cluster(
     log: &mut LogStore,
     memory: &SharedLog,

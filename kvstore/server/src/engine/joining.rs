@@ -28,7 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Adds a member with an empty data directory to the cluster of the initial members.
 ///
 /// # Errors
-/// [`OpenError::CannotJoin`].
+/// [`OpenError::CannotJoin`] if the cluster refuses the member, or does not respond in time.
 pub(super) async fn add_itself(options: &EngineOptions, platform: &Platform) -> Result<Identity, OpenError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut reason = String::new();

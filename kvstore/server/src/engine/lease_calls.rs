@@ -32,7 +32,7 @@ impl Engine {
     /// lease.
     ///
     /// # Errors
-    /// [`ReadError`].
+    /// [`ReadError`] if no leader responds in time, or the engine stops.
     pub async fn lease_time_left(&self, id: LeaseId) -> Result<Option<Duration>, ReadError> {
         let left = self.call_leader(id, LeaseCall::Remaining).await?;
         Ok(left.map(|milliseconds| Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))))

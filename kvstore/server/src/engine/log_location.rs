@@ -27,7 +27,7 @@ pub(super) fn check(disk: &dyn Disk, options: &EngineOptions) -> Result<(), Open
 /// Saves where the log is.
 ///
 /// # Errors
-/// [`OpenError::Io`].
+/// [`OpenError::Io`] if the file cannot be written.
 pub(super) fn save(disk: &dyn Disk, options: &EngineOptions) -> Result<(), OpenError> {
     let Some(log_dir) = &options.wal_dir else { return Ok(()) };
     if saved(disk, &options.data_dir).as_ref() == Some(log_dir) {

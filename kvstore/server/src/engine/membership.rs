@@ -60,7 +60,7 @@ impl Engine {
     /// Adds a member and returns its ID. Start it afterwards, with an empty data directory.
     ///
     /// # Errors
-    /// [`MemberError`].
+    /// [`MemberError`] if the cluster refuses the change, or does not commit it in time.
     pub async fn add_member(&self, peer_urls: Vec<String>, is_learner: bool) -> Result<u64, MemberError> {
         self.change_members(Change::Add(AddMember { peer_urls, is_learner })).await
     }

@@ -65,7 +65,7 @@ impl Engine {
     /// A read after that sees every write that was answered before.
     ///
     /// # Errors
-    /// [`ReadError`].
+    /// [`ReadError`] if no leader responds in time, or the engine stops.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         if self.leads_as_only_voter() || planted(PlantedBug::StaleReadOnDeposedLeader) && self.leads() {
             return Ok(());

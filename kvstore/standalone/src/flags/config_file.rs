@@ -39,7 +39,7 @@ enum Node {
 }
 
 /// # Errors
-/// [`UsageError::File`], [`UsageError::Value`].
+/// [`UsageError::File`] or [`UsageError::Value`] if the file cannot be read or parsed, or has an invalid value.
 pub(super) fn read(path: &Path) -> Result<Values, UsageError> {
     let failed = |reason: String| UsageError::File { path: path.to_owned(), reason };
     let text = fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;

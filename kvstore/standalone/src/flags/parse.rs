@@ -42,7 +42,7 @@ pub(crate) enum UsageError {
 /// of a switch only after `=`. A flag takes precedence over its variable. A configuration file replaces both.
 ///
 /// # Errors
-/// [`UsageError`].
+/// [`UsageError`] if a flag is unknown, or its value is missing or invalid.
 pub(crate) fn parse(
     arguments: impl IntoIterator<Item = String>,
     variables: impl IntoIterator<Item = (String, String)>,

@@ -81,7 +81,7 @@ impl Values {
     /// Checks the flags for the first start of a member.
     ///
     /// # Errors
-    /// [`UsageError::Refused`].
+    /// [`UsageError::Refused`] if they do not describe a cluster with this member.
     pub(crate) fn check_first_start(&self) -> Result<(), UsageError> {
         let refused = self.changed().find_map(|(flag, _)| match flag.effect {
             Effect::RefusedOnFirstStart(why) => Some(UsageError::Refused { flag: flag.name, why }),
@@ -105,7 +105,7 @@ impl Values {
     /// Refuses unsupported values, and collects a warning for each flag without effect.
     ///
     /// # Errors
-    /// [`UsageError::Refused`].
+    /// [`UsageError::Refused`] for the first value that is not supported.
     pub(super) fn check_effects(&mut self) -> Result<(), UsageError> {
         let mut warnings = Vec::new();
         for (flag, _) in self.changed() {

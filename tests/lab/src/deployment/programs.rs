@@ -28,7 +28,7 @@ impl Programs {
     /// Finds the programs of the same build as the running one. Cargo puts tests into the subfolder `deps`.
     ///
     /// # Errors
-    /// [`DeploymentError::NoProgram`].
+    /// [`DeploymentError::NoProgram`] if one of them is missing.
     pub fn beside_this() -> Result<Self, DeploymentError> {
         let this = env::current_exe().map_err(DeploymentError::file("find", Path::new("/proc/self/exe")))?;
         let folder = this.parent().unwrap_or(Path::new("/"));

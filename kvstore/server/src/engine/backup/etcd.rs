@@ -198,7 +198,7 @@ pub(super) struct Database {
 /// Reads a database of etcd 3.4 or newer, or one that [`buckets`] has made.
 ///
 /// # Errors
-/// [`EtcdError`].
+/// [`EtcdError`] if the database is damaged, or has content that this store does not support.
 pub(super) fn read(bolt: &Bolt) -> Result<Database, EtcdError> {
     let mut meta: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
     bolt.for_each("meta", &mut |name, value| drop(meta.insert(name.to_vec(), value.to_vec())))?;

@@ -20,7 +20,7 @@ use crate::tls_settings::{AllowedNames, ClientCertificates, PeerTls};
 /// certificate.
 ///
 /// # Errors
-/// [`TlsError`].
+/// [`TlsError`] if a certificate or key cannot be read or used.
 pub(super) fn client_config(tls: &PeerTls) -> Result<ClientConfig, TlsError> {
     let PeerTls { server, certificate, key, ca, .. } = tls;
     let provider = provider(&server.cipher_suites);
