@@ -18,7 +18,7 @@ use anyhow::{Context as _, anyhow, bail};
 use hyper_util::rt::TokioIo;
 use landbridge_api::admin::admin_client::AdminClient;
 use landbridge_api::trace::trace_client::TraceClient;
-use landbridge_flows::{FlowServer, OWN_NODES_ONLY};
+use landbridge_flows::{FlowServer, OWN_NODES_ONLY, reason};
 use landbridge_output::escaped_lines;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
@@ -82,7 +82,7 @@ impl Cluster {
         if status.code() == Code::Unimplemented {
             return anyhow!("cluster {self}: its apiserver does not know this command yet; upgrade it");
         }
-        let message = escaped_lines(status.message());
+        let message = escaped_lines(&reason(status));
         if message.starts_with(&format!("cluster {self} ")) {
             return anyhow!(message);
         }

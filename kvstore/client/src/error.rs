@@ -1,10 +1,10 @@
 //! Errors of requests, and their consequences for the connection.
 
 use std::error::Error;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use tonic::{Code, ConnectError, Status};
 
@@ -132,10 +132,10 @@ impl ClientError {
     fn from_status(call: Call, status: Status) -> Self {
         // Errors from this side of the connection have a source. A server only sends a code and a text.
         if has_source::<ConnectError>(&status) {
-            return Self::Unreachable { call, source: Arc::new(status) };
+            return Self::Unreachable { call, source: Arc::new(LocalFailure(status)) };
         }
         if status.source().is_some() {
-            return Self::Disconnected { call, source: Arc::new(status) };
+            return Self::Disconnected { call, source: Arc::new(LocalFailure(status)) };
         }
         let message = status.message().to_owned();
         match status.code() {
@@ -156,6 +156,25 @@ impl ClientError {
     }
 }
 
+/// A status that this side of the connection has made. A [`Status`] itself displays a debug dump of its cause.
+#[derive(Debug)]
+struct LocalFailure(Status);
+
+impl fmt::Display for LocalFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.source() {
+            Some(cause) => write!(f, "{cause}"),
+            None => f.write_str(self.0.message()),
+        }
+    }
+}
+
+impl Error for LocalFailure {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.0.source()?.source()
+    }
+}
+
 fn has_source<E: Error + 'static>(error: &(dyn Error + 'static)) -> bool {
     let mut next = error.source();
     while let Some(source) = next {
@@ -173,6 +192,14 @@ mod tests {
 
     fn call() -> Call {
         Call { operation: "put", key: "k".into(), endpoint: "http://store".into() }
+    }
+
+    #[test]
+    fn the_causes_of_a_broken_connection_are_words() {
+        let status = Status::from_error(Box::new(io::Error::from(io::ErrorKind::ConnectionReset)));
+        let error = ClientError::from_status(call(), status);
+        let causes = std::iter::successors(error.source(), |&cause| cause.source());
+        assert_eq!(causes.map(ToString::to_string).collect::<Vec<_>>(), ["connection reset"]);
     }
 
     /// An error counts as "not applied" only if its code excludes that the request was applied.
