@@ -39,7 +39,7 @@ use crate::host::netlink::{AddressChanges, Netlink};
 use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, OVERLAY_PORT, Uplinks};
 use crate::host::pod_cidr::PodCidr;
 use crate::preflight;
-use crate::server::ApiServer;
+use crate::server::GrpcServer;
 use crate::server::node_api::{NodeService, NodeSocket};
 use crate::services::address_announcer::AddressAnnouncer;
 use crate::services::health_check_ports;
@@ -68,7 +68,7 @@ pub struct Agent {
     health_checks: watch::Receiver<HealthChecks>,
     announcer: AddressAnnouncer,
     monitor: Monitor,
-    server: ApiServer,
+    server: GrpcServer,
     reporter: Reporter,
     sockets: SocketTerminator,
     slow_start_file: SlowStartFile,
@@ -118,9 +118,9 @@ impl Agent {
         let mut datapath =
             block_in_place(|| Datapath::open_growing(&datapath_options(&config, &uplinks, cidr, network)))?;
         log_environment(&datapath, &config);
-        let connected = Arc::new(datapath.take_sockets().context("a new datapath has it")?);
-        let usage = datapath.take_usage().context("a new datapath has it")?;
-        let events = datapath.take_events().context("a new datapath has it")?;
+        let connected = Arc::new(datapath.take_sockets().context("the socket map is in use")?);
+        let usage = datapath.take_usage().context("the usage of the maps has a reader")?;
+        let events = datapath.take_events().context("the events have a reader")?;
 
         let (store_events, events_to_apply) = mpsc::channel(EVENT_QUEUE_LEN);
         let (endpoints, endpoint_requests) = EndpointClient::new();
@@ -172,7 +172,7 @@ impl Agent {
 
         let resolver = FlowResolver::new(view.clone(), cidr.router());
         let (recorder, server) =
-            api_server(&config, &view, faults.clone(), cidr, &connected, &mut registry).await?;
+            grpc_server(&config, &view, faults.clone(), cidr, &connected, &mut registry).await?;
         let (monitor, flows, audited) =
             Monitor::new(events, resolver, recorder, config.policy_audit_mode, config.events_per_second);
         let (certificate_renewal, certificate_request) = certificate_renewal(&config, &client).unzip();
@@ -232,7 +232,7 @@ impl Agent {
         let prober = self.prober.run(stop.clone());
         tasks.spawn("health probes", async move { prober.await.context("cannot probe other nodes") });
         tasks.spawn_on_own_thread("monitor", async move { self.monitor.run().await });
-        tasks.spawn("API server", self.server.run(self.client.clone(), stop.clone()));
+        tasks.spawn("gRPC server", self.server.run(self.client.clone(), stop.clone()));
         let reporter = self.reporter.run(stop.clone());
         tasks.spawn("node report", async move {
             reporter.await;
@@ -285,21 +285,21 @@ fn certificate_renewal(
 }
 
 /// Opens port 4244. Unless Hubble is off, it also opens Hubble's socket, and returns the recorder of its flows.
-async fn api_server(
+async fn grpc_server(
     config: &Config,
     view: &NodeView,
     faults: FaultClient,
     pods: PodCidr,
     connected: &Arc<ConnectedSockets>,
     registry: &mut Registry,
-) -> anyhow::Result<(Option<FlowRecorder>, ApiServer)> {
+) -> anyhow::Result<(Option<FlowRecorder>, GrpcServer)> {
     let hubble = config.server.hubble.as_ref();
     let (recorder, flows) = hubble.map(|hubble| FlowRecorder::new(hubble.buffer_bytes, registry)).unzip();
     let flows = flows.unwrap_or_else(|| watch::channel(FlowRing::new(0)).1);
     let node = NodeRef { cluster: config.cluster.clone(), node: config.node.clone() };
     let (tls, connected) = (config.store.tls.clone(), Arc::clone(connected));
     let server =
-        ApiServer::bind(&config.server, tls, node, (view.clone(), faults), pods, flows, connected).await?;
+        GrpcServer::bind(&config.server, tls, node, (view.clone(), faults), pods, flows, connected).await?;
     Ok((recorder, server))
 }
 

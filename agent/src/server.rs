@@ -92,7 +92,7 @@ pub struct HubbleConfig {
 }
 
 /// Port 4244 and Hubble's socket, with what they serve.
-pub(crate) struct ApiServer {
+pub(crate) struct GrpcServer {
     node: Arc<NodeRef>,
     view: NodeView,
     faults: FaultClient,
@@ -107,7 +107,7 @@ pub(crate) struct ApiServer {
     configured_port: u16,
 }
 
-impl ApiServer {
+impl GrpcServer {
     /// Opens the sockets. Without `tls`, there is no port.
     ///
     /// # Errors

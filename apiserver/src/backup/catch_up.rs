@@ -1,4 +1,4 @@
-//! Updates the records of an earlier day before anyone acts on them.
+//! Brings restored records up to date before agents and peers may read them.
 //!
 //! A store may be older than its cluster, for example on a restored disk. Agents and peers delete what a list lacks,
 //! so after a start they are admitted only when the publisher and the watchers of peers have compared all records.

@@ -75,7 +75,7 @@ macro_rules! kinds {
             /// Whether a Kubernetes control plane has assigned cluster IPs, node ports, pod CIDRs and endpoint
             /// slices. Otherwise, [`control_plane`](super::control_plane) does.
             pub has_control_plane: bool,
-            /// Policies whose manifest is invalid, with no earlier valid version. A published record of them stays. If
+            /// Policies with an invalid manifest, and no earlier valid version. A published record of them stays. If
             /// there is none, all pods that the policy may select are isolated.
             pub unreadable_policies: std::collections::BTreeSet<PolicyName>,
             $(pub $map: ObjectMap<$key, $value>,)+
@@ -133,7 +133,7 @@ macro_rules! kinds {
                 ),)+]
             }
 
-            /// Adds the objects of `other` whose IDs are not here.
+            /// Adds the objects that only `other` has.
             pub(crate) fn add_missing(&mut self, other: Self) {
                 $(self.$map = std::mem::take(&mut self.$map).union(other.$map);)+
             }
@@ -206,7 +206,7 @@ enum Found {
 }
 
 impl Kind {
-    /// Returns the kind whose objects have this `kind` field.
+    /// Parses the field `kind` of an object.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }
@@ -259,7 +259,7 @@ pub(crate) trait Reader {
     where
         K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static;
 
-    /// For a kind whose objects may have any content. `validate` parses each one, so that it affects no other.
+    /// For a kind without a fixed schema. `validate` parses each one, so that it affects no other.
     fn untyped<T: 'static>(
         self,
         validate: fn(&Value, &mut Warnings) -> Result<T, FieldError>,

@@ -87,12 +87,12 @@ struct Settings {
 
 /// Install Landbridge on a Kubernetes cluster
 ///
-/// It becomes the network for pods, and replaces kube-proxy. Run the command again to finish an interrupted
+/// It becomes the CNI of the cluster, and replaces kube-proxy. Run the command again to finish an interrupted
 /// installation.
 ///
-/// Before it changes anything, the command looks for other networks for pods, kube-proxy, versions of
+/// Before it changes anything, the command looks for other CNIs, kube-proxy, versions of
 /// Kubernetes and Linux that are too old, and nodes with addresses in the range for pods. Then a short-lived
-/// pod on each node checks the image, the kernel, and that no other network has left something in the way.
+/// pod on each node checks the image, the kernel, and that no other CNI has left something in the way.
 ///
 /// Afterwards, `clusterctl status` and `clusterctl connect` find the cluster by its context in the kubeconfig.
 #[derive(Args, Debug)]
@@ -110,7 +110,7 @@ pub(crate) struct Install {
     show_values: bool,
     /// Delete kube-proxy, aws-node and kindnet first, and restart the pods of the old network afterwards
     ///
-    /// It restarts all of them at once. Other networks need steps on the nodes, which the checks explain.
+    /// It restarts all of them at once. Other CNIs need steps on the nodes, which the checks explain.
     #[arg(long, requires = "wait", conflicts_with = "dry_run")]
     remove_others: bool,
 }
@@ -165,7 +165,7 @@ impl Upgrade {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     Install,
-    /// Installs, and removes other networks.
+    /// Installs, and removes other CNIs.
     Replace,
     Upgrade,
 }
@@ -236,7 +236,7 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
     replace_pods(&client, &facts.old_pods, mode == Mode::Replace).await
 }
 
-/// Deletes pods that have their address from another network, or says how to do it. Their controllers create new
+/// Deletes pods that have their address from another CNI, or says how to do it. Their controllers create new
 /// ones.
 async fn replace_pods(client: &Client, pods: &[OldPod], delete: bool) -> anyhow::Result<()> {
     if !delete {
@@ -262,7 +262,7 @@ async fn replace_pods(client: &Client, pods: &[OldPod], delete: bool) -> anyhow:
             print_line(format_args!("restarted  Pod {namespace}/{name}"))?;
         } else {
             print_line(format_args!(
-                "{} Pod {namespace}/{name} has its address from another network, and no controller that would create it \
+                "{} Pod {namespace}/{name} has its address from another CNI, and no controller that would create it \
                  again: do that yourself",
                 Mark::Bad
             ))?;

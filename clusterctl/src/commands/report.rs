@@ -1,4 +1,4 @@
-//! `clusterctl report`: collects what a developer needs to find a mistake, without secrets and addresses.
+//! `clusterctl report`: collects what a developer needs to find a bug, without secrets and addresses.
 //!
 //! ```text
 //! <name>.tar.gz

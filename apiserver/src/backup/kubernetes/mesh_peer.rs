@@ -200,7 +200,7 @@ mod tests {
 
     use super::*;
 
-    /// The definition that users install.
+    /// The CRD that users install.
     const CRD: &str = include_str!("../../../../deploy/crds/landbridge.io_meshpeers.yaml");
 
     #[test]

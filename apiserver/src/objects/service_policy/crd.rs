@@ -1,4 +1,4 @@
-//! `GlobalServicePolicy`: its definition and validation.
+//! `GlobalServicePolicy`: its CRD and validation.
 
 use std::collections::BTreeMap;
 
@@ -185,7 +185,7 @@ mod tests {
 
     use super::*;
 
-    /// The definition that users install.
+    /// The CRD that users install.
     const CRD: &str = include_str!("../../../../deploy/crds/landbridge.io_globalservicepolicies.yaml");
 
     #[test]

@@ -1,7 +1,7 @@
 //! Runs `landbridge-agent --check` in a pod on each node, before agents get a new image.
 //!
 //! This finds what the Kubernetes API does not show: a missing image, a kernel that lacks something, and leftovers of
-//! other networks.
+//! other CNIs.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

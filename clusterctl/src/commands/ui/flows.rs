@@ -34,7 +34,7 @@ pub(super) fn request(query: &str) -> anyhow::Result<GetFlowsRequest> {
         None => vec![filter(value("from")?.unwrap_or_default(), value("to")?.unwrap_or_default())],
     };
     let whitelist = whitelist.iter().map(FlowFilter::encode_to_vec).collect();
-    // Without replies, there are more connections. It is unknown whether a dropped packet is one.
+    // Replies are left out, so that more connections fit. A filter for "no reply" would lose drops with an unknown direction.
     let replies = FlowFilter { reply: vec![true], ..FlowFilter::default() };
     let blacklist = vec![replies.encode_to_vec()];
     Ok(GetFlowsRequest { number: NUMBER, whitelist, blacklist, ..GetFlowsRequest::default() })
