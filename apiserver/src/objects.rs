@@ -12,6 +12,7 @@
 //! - Fields that no record depends on are dropped.
 
 pub mod addresses;
+pub(crate) mod annotations;
 pub mod control_plane;
 mod fields;
 mod kinds;
@@ -41,7 +42,7 @@ pub use fields::{FieldError, FieldPath, Warnings};
 pub(crate) use kinds::Reader;
 pub use kinds::{Kind, Object, Objects};
 pub use namespace::Namespace;
-pub use node::{Node, POD_CIDRS_ANNOTATION};
+pub use node::Node;
 pub use pod::{Pod, PodLabels, Readiness};
 pub use policy::{NamedPolicy, PolicyKind, PolicyName};
 pub use service::{

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::objects::control_plane::assign_pod_cidrs;
-use crate::objects::{LatestObjects, Objects, POD_CIDRS_ANNOTATION};
+use crate::objects::{LatestObjects, Objects, annotations};
 
 /// A control plane that assigns pod CIDRs itself gets this time for a new node.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ pub async fn assign_node_cidrs(
         if let Some((objects, overdue)) = latest.zip(overdue).filter(|(_, overdue)| !overdue.is_empty()) {
             let (assigned, problems) = assign_pod_cidrs(&objects, &pods);
             for (node, cidr) in assigned.into_iter().filter(|(node, _)| overdue.contains(node)) {
-                let annotations = BTreeMap::from([(POD_CIDRS_ANNOTATION, cidr.to_string())]);
+                let annotations = BTreeMap::from([(annotations::POD_CIDRS, cidr.to_string())]);
                 let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
                 match nodes.patch(node.as_str(), &PatchParams::default(), &patch).await {
                     Ok(_) => info!(node = %node, cidr = %cidr, "assigned a pod CIDR"),

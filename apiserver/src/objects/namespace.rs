@@ -6,9 +6,8 @@ use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::ObjectName;
 
+use super::annotations::GLOBAL_NAMESPACE;
 use super::fields::{FieldError, Warnings, labels, namespace_name};
-
-const GLOBAL_NAMESPACE: &str = "clustermesh.cilium.io/global";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {

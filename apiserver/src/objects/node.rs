@@ -22,8 +22,6 @@ pub struct Node {
     pub boot_id: String,
 }
 
-/// Pod CIDRs that Landbridge assigned to a node without `spec.podCIDRs`, separated by commas.
-pub const POD_CIDRS_ANNOTATION: &str = "landbridge.io/pod-cidrs";
 /// Label with the zone of a node (Kubernetes, "Well-Known Labels").
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 

@@ -2,7 +2,8 @@
 
 use landbridge_kvstore_schema::{AddressType, Family, NodeAddress, Prefix};
 
-use super::{Node, POD_CIDRS_ANNOTATION, types};
+use super::{Node, types};
+use crate::objects::annotations;
 use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, labels, object_name};
 
 impl Node {
@@ -11,7 +12,8 @@ impl Node {
     pub fn from_kubernetes(object: types::Node, warnings: &mut Warnings) -> Result<Option<Self>, FieldError> {
         let mut spec = object.spec.unwrap_or_default();
         if spec.pod_cidr.is_none() && spec.pod_cidrs.iter().flatten().next().is_none() {
-            let assigned = object.metadata.annotations.as_ref().and_then(|all| all.get(POD_CIDRS_ANNOTATION));
+            let assigned =
+                object.metadata.annotations.as_ref().and_then(|all| all.get(annotations::POD_CIDRS));
             spec.pod_cidrs = assigned.map(|cidrs| cidrs.split(',').map(str::to_owned).collect());
         }
         let status = object.status.unwrap_or_default();

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use landbridge_kvstore_schema::{HostPort, NamedPort, ObjectName, RateLimits};
 
 use super::types;
+use crate::objects::annotations::{EGRESS_BANDWIDTH, INGRESS_BANDWIDTH};
 use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, labels, namespaced_name, port, protocol};
 use crate::objects::{Pod, Readiness};
 
@@ -30,8 +31,8 @@ impl Pod {
         let ready = ready.is_some_and(|condition| condition.status.as_deref() == Some("True"));
         let (named_ports, host_ports) = ports(&spec)?;
         let rate_limits = RateLimits {
-            ingress: rate_limit("kubernetes.io/ingress-bandwidth", &object.metadata, warnings),
-            egress: rate_limit("kubernetes.io/egress-bandwidth", &object.metadata, warnings),
+            ingress: rate_limit(INGRESS_BANDWIDTH, &object.metadata, warnings),
+            egress: rate_limit(EGRESS_BANDWIDTH, &object.metadata, warnings),
         };
         let account = [&spec.service_account_name, &spec.service_account];
         let account = account.into_iter().flatten().find(|name| !name.is_empty());

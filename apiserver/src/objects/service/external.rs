@@ -10,12 +10,10 @@ use std::num::NonZeroU16;
 use landbridge_kvstore_schema::{ExternalAccess, IpPrefix, NODE_PORTS, TrafficPolicy};
 
 use super::types;
+use crate::objects::annotations::SOURCE_RANGES;
 use crate::objects::fields::addresses;
 use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, port};
 use crate::objects::{ClusterIps, RequestedNodePort};
-
-/// Older alternative to `loadBalancerSourceRanges`, separated by commas.
-const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 /// `spec.type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,19 +5,10 @@ use std::collections::BTreeMap;
 use landbridge_kvstore_schema::{BalanceAlgorithm, ClusterName, LoadBalancing};
 
 use super::types;
+use crate::objects::annotations::{ALGORITHM, MIN_HEALTHY, ORDER, SLOW_START, WEIGHTS};
 use crate::objects::fields::{FieldError, FieldPath, Warnings};
 use crate::objects::service_policy::{self, FailoverSettings};
 
-/// As in Cilium, with `round-robin` as an additional value.
-const ALGORITHM: &str = "service.cilium.io/lb-algorithm";
-/// Weight of each cluster, such as `a=90,b=10`.
-const WEIGHTS: &str = "landbridge.io/weights";
-/// Order in which clients prefer clusters, such as `local,b,c`.
-const ORDER: &str = "landbridge.io/order";
-/// Part of a cluster's backends that has to be healthy, such as `70%`.
-const MIN_HEALTHY: &str = "landbridge.io/min-healthy";
-/// How long a new backend gets fewer connections, such as `30s`.
-const SLOW_START: &str = "landbridge.io/slow-start";
 /// Default and maximum timeout of Kubernetes (`SessionAffinityConfig`).
 const DEFAULT_TIMEOUT_SECONDS: i32 = 10_800;
 const MAX_TIMEOUT_SECONDS: i32 = 86_400;

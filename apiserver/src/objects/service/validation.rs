@@ -10,13 +10,9 @@ use super::external::{ServiceType, external, external_ips, load_balancers, node_
 use super::load_balancer::validation::load_balancer;
 use super::load_balancing::{failover_settings, load_balancing};
 use super::types;
+use crate::objects::annotations::{AFFINITY, GLOBAL, SHARED};
 use crate::objects::fields::{FieldError, FieldPath, Warnings, labels, namespaced_name, port, protocol};
 use crate::objects::{RequestedNodePort, Service, ServicePort, TargetPort, TrafficDistribution};
-
-/// Annotations of a service, each with its older name (Cilium `pkg/annotation`).
-const GLOBAL: [&str; 2] = ["service.cilium.io/global", "io.cilium/global-service"];
-const SHARED: [&str; 2] = ["service.cilium.io/shared", "io.cilium/shared-service"];
-const AFFINITY: [&str; 2] = ["service.cilium.io/affinity", "io.cilium/service-affinity"];
 
 /// Label of services for another proxy (KEP-2447).
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";

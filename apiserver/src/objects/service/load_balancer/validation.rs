@@ -3,19 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use crate::objects::annotations::REQUESTED_ADDRESSES;
 use crate::objects::fields::{FieldPath, Warnings, ip};
 use crate::objects::service::external::ServiceType;
 use crate::objects::service::types;
 use crate::objects::{AddressCondition, LoadBalancer};
-
-/// Annotations with requested addresses, separated by commas: those of Cilium and of other load balancers.
-const REQUESTS: [&str; 5] = [
-    "lbipam.cilium.io/ips",
-    "io.cilium/lb-ipam-ips",
-    "metallb.io/loadBalancerIPs",
-    "metallb.universe.tf/loadBalancerIPs",
-    "kube-vip.io/loadbalancerIPs",
-];
 
 /// Returns `None` for a service that neither has the type `LoadBalancer` nor had it before.
 pub(in crate::objects::service) fn load_balancer(
@@ -57,7 +49,7 @@ fn requested(
     warnings: &mut Warnings,
 ) -> BTreeSet<IpAddr> {
     let annotations = object.metadata.annotations.as_ref();
-    let annotation = REQUESTS.into_iter().find_map(|name| Some((name, annotations?.get(name)?)));
+    let annotation = REQUESTED_ADDRESSES.into_iter().find_map(|name| Some((name, annotations?.get(name)?)));
     let (path, texts) = match (annotation, &spec.load_balancer_ip) {
         (Some((name, list)), _) => (FieldPath::of(&["metadata", "annotations", name]), list),
         (None, Some(single)) => (FieldPath::of(&["spec", "loadBalancerIP"]), single),

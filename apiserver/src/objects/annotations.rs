@@ -1,0 +1,41 @@
+//! The annotations that Landbridge reads. Names with `cilium.io` are those of Cilium (`pkg/annotation`).
+//!
+//! `docs/reference/annotations.md` is generated from this file. So each comment is for users, and begins with the kind of object.
+
+/// Service: `"true"` makes it a global service. Its clients use the backends of all connected clusters.
+pub(crate) const GLOBAL: [&str; 2] = ["service.cilium.io/global", "io.cilium/global-service"];
+/// Service: `"false"` keeps the backends of this cluster from other clusters. Its own clients still use theirs.
+pub(crate) const SHARED: [&str; 2] = ["service.cilium.io/shared", "io.cilium/shared-service"];
+/// Service: `local` or `remote` prefers the backends of the client's cluster, or those of the others. Default: `none`.
+pub(crate) const AFFINITY: [&str; 2] = ["service.cilium.io/affinity", "io.cilium/service-affinity"];
+/// Service: how a backend is selected, `random` (the default), `round-robin` or `maglev`.
+pub(crate) const ALGORITHM: &str = "service.cilium.io/lb-algorithm";
+/// Service: the weight of each cluster, such as `a=90, b=10`.
+pub(crate) const WEIGHTS: &str = "landbridge.io/weights";
+/// Service: the order in which clients prefer clusters, such as `local, b, c`.
+pub(crate) const ORDER: &str = "landbridge.io/order";
+/// Service: if fewer backends of a cluster are healthy, such as `70%`, the next cluster gets a part of its connections.
+pub(crate) const MIN_HEALTHY: &str = "landbridge.io/min-healthy";
+/// Service: how long a new backend gets fewer connections, such as `30s`.
+pub(crate) const SLOW_START: &str = "landbridge.io/slow-start";
+/// Service: the addresses that it wants from the load balancer pool, separated by commas.
+pub(crate) const REQUESTED_ADDRESSES: [&str; 5] = [
+    "lbipam.cilium.io/ips",
+    "io.cilium/lb-ipam-ips",
+    "metallb.io/loadBalancerIPs",
+    "metallb.universe.tf/loadBalancerIPs",
+    "kube-vip.io/loadbalancerIPs",
+];
+/// Service: the older form of `spec.loadBalancerSourceRanges`, separated by commas.
+pub(crate) const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+/// Namespace: `"false"` hides its services, identities and pod addresses from other clusters.
+pub(crate) const GLOBAL_NAMESPACE: &str = "clustermesh.cilium.io/global";
+
+/// Pod: the highest rate of traffic to it, in bits per second, such as `10M`.
+pub(crate) const INGRESS_BANDWIDTH: &str = "kubernetes.io/ingress-bandwidth";
+/// Pod: the highest rate of traffic from it, in bits per second.
+pub(crate) const EGRESS_BANDWIDTH: &str = "kubernetes.io/egress-bandwidth";
+
+/// Node: the pod CIDRs that Landbridge has assigned to a node without `spec.podCIDRs`. Do not change it.
+pub(crate) const POD_CIDRS: &str = "landbridge.io/pod-cidrs";
