@@ -54,7 +54,7 @@ pub(crate) struct Args {
     /// Compare with direct routing only
     #[arg(long)]
     alone: bool,
-    /// Update the table in docs/benchmarks.md
+    /// Update the table in tests/bench/RESULTS.md
     #[arg(long)]
     write: bool,
 }

@@ -21,7 +21,7 @@ pub(crate) struct Args {
     /// Number of measurements; the table has the minima
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     repeats: u16,
-    /// Update the table in docs/benchmarks.md
+    /// Update the table in tests/bench/RESULTS.md
     #[arg(long)]
     write: bool,
 }

@@ -20,7 +20,7 @@ pub(crate) struct Options {
     /// Path of the measured program [default: the one of this build]
     #[arg(long, value_name = "FILE")]
     ours: Option<PathBuf>,
-    /// Update the table in docs/benchmarks.md
+    /// Update the table in tests/bench/RESULTS.md
     #[arg(long)]
     write: bool,
 }

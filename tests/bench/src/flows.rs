@@ -35,7 +35,7 @@ pub(crate) struct Args {
     /// Duration of the flood of dropped packets
     #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
     flood: u64,
-    /// Update the table in docs/benchmarks.md
+    /// Update the table in tests/bench/RESULTS.md
     #[arg(long)]
     write: bool,
 }

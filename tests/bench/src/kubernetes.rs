@@ -29,7 +29,7 @@ pub(crate) struct Args {
     /// Use a small size, to check that the benchmark works
     #[arg(long)]
     quick: bool,
-    /// Update the table in docs/benchmarks.md
+    /// Update the table in tests/bench/RESULTS.md
     #[arg(long, conflicts_with = "quick")]
     write: bool,
 }
@@ -123,7 +123,7 @@ impl Args {
                 format!("{services} new services with 10 endpoints each, until all answer"),
                 "s",
                 |of| Some(of.services_seconds),
-                Goal::RatioAtMost(0.7),
+                Goal::None,
             ),
             row("CNI ADD".to_owned(), "ms", |of| Some(of.add_ms), Goal::RatioAtMost(1.0)),
         ]

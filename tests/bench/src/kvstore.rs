@@ -55,7 +55,7 @@ pub(crate) struct Args {
     /// Path of etcd, such as that of version 3.5 in ~/.cache/landbridge/peers [default: etcd 3.7]
     #[arg(long, value_name = "FILE")]
     peer: Option<PathBuf>,
-    /// Update the table in docs/benchmarks.md
+    /// Update the table in tests/bench/RESULTS.md
     #[arg(long)]
     write: bool,
 }

@@ -43,7 +43,7 @@ Examples:
   # Check that the store's benchmark works, in a few minutes
   cargo xtask bench kvstore --quick
 
-  # Measure puts with 100 clients, and update docs/benchmarks.md
+  # Measure puts with 100 clients, and update tests/bench/RESULTS.md
   cargo xtask bench kvstore --case put-100 --write";
 
 #[derive(Subcommand)]

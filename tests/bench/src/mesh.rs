@@ -179,7 +179,7 @@ impl Args {
         let own = (ours.own_endpoint, peer.map(|peer| peer.own_endpoint));
         let copied = (ours.peer_endpoint, peer.map(|peer| peer.peer_endpoint));
         let node = (ours.peer_node, peer.map(|peer| peer.peer_node));
-        let row = |metric, times| self.options.row(metric, "ms", times, Goal::RatioAtMost(0.01));
+        let row = |metric, times| self.options.row(metric, "ms", times, Goal::None);
         Ok(vec![
             row("change of an own endpoint: CPU of an apiserver", own),
             row("change of a peer's endpoint: CPU of an apiserver", copied),

@@ -124,11 +124,11 @@ impl Report {
     }
 }
 
-/// Replaces the table of a benchmark in docs/benchmarks.md.
+/// Replaces the table of a benchmark in tests/bench/RESULTS.md.
 pub(crate) fn write_section(name: &str, report: &Report) -> Result<()> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/benchmarks.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("RESULTS.md");
     let text = match fs::read_to_string(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => "# Benchmarks\n".to_owned(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => "# Results\n".to_owned(),
         text => text.with_context(|| path.display().to_string())?,
     };
     let (begin, end) = (format!("<!-- begin {name} -->\n"), format!("<!-- end {name} -->\n"));

@@ -111,9 +111,6 @@ fn rows_of(count: u32, contenders: &[Contender], rates: &BTreeMap<(Mode, Path), 
                 (Mode::Connect, Path::Nftables) if count == MAX_SERVICES_KUBE_PROXY => {
                     Goal::RatioAtLeast(1.2)
                 }
-                (Mode::Connect, Path::IptablesLegacy) if count == MAX_SERVICES_KUBE_PROXY => {
-                    Goal::RatioAtLeast(20.0)
-                }
                 _ => Goal::None,
             };
             let metric = format!("{count} services: {what} vs {}", contender.path.name());

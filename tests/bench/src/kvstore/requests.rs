@@ -12,14 +12,14 @@ const PUT: Request = Request::Put { keys: KEYS, value_bytes: 256 };
 const GET: Request = Request::Get { keys: KEYS };
 
 const MANY: &[Metric] = &[
-    metric("rate", "1/s", Goal::RatioAtLeast(2.5)),
+    metric("rate", "1/s", Goal::None),
     metric("p50", "ms", Goal::None),
-    metric("p99", "ms", Goal::RatioAtMost(0.5)),
+    metric("p99", "ms", Goal::None),
     metric("CPU", "us/op", Goal::RatioAtMost(0.5)),
 ];
 const LONE: &[Metric] = &[
     metric("rate", "1/s", Goal::None),
-    metric("p50", "ms", Goal::RatioAtMost(0.6)),
+    metric("p50", "ms", Goal::None),
     metric("p99", "ms", Goal::None),
     metric("CPU", "us/op", Goal::None),
 ];

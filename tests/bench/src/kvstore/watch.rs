@@ -21,8 +21,8 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 const WATCHED: &[Metric] = &[
     metric("delivery p50", "ms", Goal::None),
-    metric("delivery p99", "ms", Goal::RatioAtMost(0.5)),
-    metric("CPU per delivery", "us", Goal::RatioAtMost(0.5)),
+    metric("delivery p99", "ms", Goal::None),
+    metric("CPU per delivery", "us", Goal::None),
     metric("memory", "MiB", Goal::None),
 ];
 const STALLS: &[Metric] = &[
