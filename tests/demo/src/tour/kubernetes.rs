@@ -28,7 +28,7 @@ use crate::requests::{Request, Requests};
 
 const SHOP: &str = include_str!("../../../../deploy/demo/kubernetes/shop.yaml");
 const POLICY: &str = include_str!("../../../../deploy/demo/kubernetes/policy.yaml");
-const CILIUM_CRD: &str = include_str!("../../../../deploy/demo/kubernetes/cilium-crd.yaml");
+const CILIUM_CRD: &str = include_str!("../../../../deploy/cilium-crds.yaml");
 /// An aggregated API that does not respond, like metrics-server without a network. It blocks the deletion of namespaces.
 const DEAD_API: &str = "---\n{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.dead.example}, spec: \
                         {group: dead.example, version: v1, groupPriorityMinimum: 1, versionPriority: 1, \
