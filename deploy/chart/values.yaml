@@ -14,12 +14,14 @@ clustermesh:
       # `NodePort` or `LoadBalancer` lets other clusters reach the store at these addresses, which stay the same if
       # the apiserver moves to another node. With `ClusterIP` they use `apiserver.address` and those of the other replicas.
       type: ClusterIP
+      # Of the Service, for example to ask a cloud for an internal load balancer
       annotations: {}
 
 ipam:
   operator:
-    # IP ranges for pods, of one IP family or both. Nodes use their range in `spec.podCIDRs`, or get a part of the first one.
+    # IPv4 ranges for pods. Nodes use their range in `spec.podCIDRs`, or get a part of the first one.
     clusterPoolIPv4PodCIDRList: []
+    # The same for IPv6. A cluster needs one of the two lists, or both.
     clusterPoolIPv6PodCIDRList: []
 
 image:
@@ -27,12 +29,15 @@ image:
   repository: localhost/landbridge
   # Default: the version of the chart
   tag: ""
+  # As in a pod
   pullPolicy: IfNotPresent
+# Secrets for the registry, such as `[{name: registry}]`
 imagePullSecrets: []
 
-# Address or name, and port of the Kubernetes API server. Its service address works only after Landbridge has started. With
+# Address or name of the Kubernetes API server. Its service address works only after Landbridge has started. With
 # `hostIP`, each apiserver of Landbridge uses the API server on its own node.
 k8sServiceHost: ""
+# Its port
 k8sServicePort: 6443
 
 # Landbridge always replaces kube-proxy. The value exists for users of Cilium's chart, and has to be `true`.
@@ -73,36 +78,42 @@ hubble:
 
 # How to use the metrics: docs/monitoring.md
 prometheus:
-  # Let the Prometheus Operator collect the metrics of agents and apiservers
   serviceMonitor:
+    # Let the Prometheus Operator collect the metrics of agents and apiservers
     enabled: false
+    # Time between two scrapes
     interval: 30s
     # Labels by which your Prometheus selects it, such as `release: kube-prometheus-stack`
     labels: {}
-  # Alerts for the Prometheus Operator
   prometheusRule:
+    # Create alerts for the Prometheus Operator
     enabled: false
+    # Labels by which your Prometheus selects them
     labels: {}
 dashboards:
   # Create a ConfigMap with dashboards, for the sidecar of Grafana
   enabled: false
-  # Label and value by which the sidecar selects it
+  # Label by which the sidecar selects it
   label: grafana_dashboard
+  # Its value
   labelValue: "1"
+  # Of the ConfigMap, for example to select a folder in Grafana
   annotations: {}
 
 cni:
-  # Directories that the container runtime of the nodes reads
+  # Where the container runtime of the nodes looks for CNI plugins
   binPath: /opt/cni/bin
+  # Where it looks for their configuration
   confPath: /etc/cni/net.d
 cgroup:
   # Where cgroup v2 is mounted on the nodes
   hostRoot: /sys/fs/cgroup
 
-# The agent, which runs on every node
+# Of the agent, which runs on every node
 resources: {requests: {cpu: 50m, memory: 150Mi}}
 # Nodes with other taints get no agent, and their pods no network. `clusterctl status` reports them as problems
 tolerations: [{operator: Exists}]
+# Of the agent
 priorityClassName: system-node-critical
 # Nodes whose agents are replaced at the same time, at least one
 maxUnavailable: 10%
@@ -120,6 +131,7 @@ apiserver:
   otherNodes: []
   # Continue with the first node alone, after most others were lost for good, or to go back to one replica
   forceNewCluster: false
+  # Of each replica
   resources: {requests: {cpu: 100m, memory: 200Mi}}
 
 # Removes everything from the nodes, before the chart is uninstalled

@@ -9,6 +9,7 @@ mod traffic;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
+use landbridge_demo::guides;
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{
     Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs,
@@ -40,11 +41,28 @@ fn pods_have_the_network_that_kubernetes_defines() {
     traffic::pods_reach_the_api_server(&cluster);
     traffic::names_of_services_are_resolved(&cluster);
     traffic::kubectl_reaches_pods(&cluster);
+    the_manifests_of_the_guides_are_valid(&cluster);
     conformance::network_policies_are_enforced(&cluster);
     conformance::services_of_another_proxy_are_not_served(&cluster);
     traffic::a_failed_probe_restarts_the_container(&cluster);
     traffic::a_deleted_pod_leaves_nothing(&cluster);
     traffic::a_node_returns_after_a_power_failure(&mut cluster);
+}
+
+fn the_manifests_of_the_guides_are_valid(cluster: &Kubernetes) {
+    let deploy = guides::repository().join("deploy");
+    for crds in ["crds", "cilium-crds.yaml"] {
+        cluster.kubectl(&["apply", "--filename", deploy.join(crds).to_str().unwrap()]).unwrap();
+    }
+    cluster.wait_for("condition=Established", &["crd", "--all"]).unwrap();
+    cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}").unwrap();
+    for (guide, manifest) in guides::manifests().unwrap() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, &manifest).unwrap();
+        let apply =
+            ["apply", "--dry-run=server", "--validate=strict", "--filename", file.path().to_str().unwrap()];
+        cluster.kubectl(&apply).unwrap_or_else(|error| panic!("docs/{guide}: {error}\n{manifest}"));
+    }
 }
 
 /// The tour checks each of its steps.

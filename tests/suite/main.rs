@@ -5,6 +5,7 @@ mod certificates;
 mod control_plane;
 mod crash;
 mod datapath;
+mod documents;
 mod etcd;
 mod external_traffic;
 mod failover;

@@ -9,6 +9,7 @@ mod cargo;
 mod cargo_tool;
 mod check;
 mod demo;
+mod docs;
 mod images;
 mod lab;
 mod package;
@@ -49,6 +50,7 @@ enum Command {
     Setup(setup::Args),
     Test(test::Args),
     Check(check::Args),
+    Docs(docs::Args),
     Bench(bench::Args),
     Soak(soak::Args),
     Lab(lab::Args),
@@ -62,6 +64,7 @@ fn main() -> ExitCode {
         Command::Demo(args) => demo::run(args),
         Command::Test(args) => test::run(&args),
         Command::Check(args) => Ok(check::run(&args)),
+        Command::Docs(args) => docs::run(&args).map(|()| ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(args),
         Command::Soak(args) => soak::run(args),
         Command::Lab(args) => lab::run(args),

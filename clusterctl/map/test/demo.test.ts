@@ -21,6 +21,8 @@ test("the map shows both clusters, a drop with its policy, and a failover", asyn
       const far = arc("pod:a/shop/web", "pod:b/shop/cart");
       for (const path of [near, far, arc("pod:b/shop/web", "pod:b/shop/cart")])
         await page.waitForSelector(path + isAllowed);
+      await page.setViewport({ width: 1440, height: 560 });
+      await page.keyboard.press("f");
       await screenshot(page, "demo");
 
       await page.waitForSelector(`${card("pod:a/shop/web")}:not([data-verdict="allowed"])`);
@@ -45,4 +47,18 @@ test("the map shows both clusters, a drop with its policy, and a failover", asyn
   } finally {
     denied.kill();
   }
+});
+
+test("the report of a drill has its charts", async () => {
+  const times = ["--baseline=5s", "--duration=10s", "--recovery=10s", "--max-errors=10%"];
+  const drill = ["drill", "run", "--kill=b", "--service=shop/cart", "--http=/", ...times];
+  const { stdout, stderr } = spawnSync(clusterctl, drill, { encoding: "utf8" });
+  const report = stdout.match(/^Report: (.*)$/m)?.[1];
+  assert.ok(report, stdout + stderr);
+  await withPage(`file://${report}`, async (page) => {
+    await hasText(page, "h1", "cluster b is unreachable");
+    assert.equal((await page.$$("svg rect.fault")).length, 3);
+    await page.setViewport({ width: 1020, height: 1300 });
+    await screenshot(page, "drill");
+  });
 });

@@ -6,6 +6,7 @@ mod demo;
 mod drain;
 mod drill;
 mod forward;
+mod guides;
 mod install;
 mod journeys;
 mod many_clusters;

@@ -4,6 +4,7 @@
 //! `clusterctl demo` and `cargo xtask lab` start: the playground of
 //! `demo up`, the tour of `demo run`, commands for a [`landbridge_lab::Lab`], and the programs that the demo's pods run.
 
+pub mod guides;
 mod lab;
 mod load;
 mod manifests;
