@@ -9,6 +9,7 @@ use landbridge_bpf_loader::maps::{Address, NodeConfig, Uplink};
 use landbridge_bpf_loader::{DatapathError, Kernel, verify_programs};
 use landbridge_daemon::chain;
 use rustix::fs::statfs;
+use rustix::thread::{CapabilitySet, capabilities};
 use tracing::warn;
 
 use crate::cni::installation::CniDirs;
@@ -29,7 +30,9 @@ pub(crate) struct PreflightError(Vec<Missing>);
 #[derive(Debug)]
 enum Missing {
     Root,
+    Capability(&'static str),
     Kernel(DatapathError),
+    Vxlan,
     CgroupV2(PathBuf),
     BpfFilesystem(PathBuf),
     Uplink(UplinkError),
@@ -42,6 +45,13 @@ impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Root => write!(f, "not root: start the agent as root"),
+            Self::Capability(name) => {
+                write!(f, "no capability {name}: add it to the container or the systemd unit")
+            }
+            Self::Vxlan => write!(
+                f,
+                "the kernel has no VXLAN interfaces: install its module vxlan, and allow to load it"
+            ),
             Self::Kernel(error) => write!(f, "kernel cannot run the datapath: {}", chain(error)),
             Self::CgroupV2(path) => {
                 write!(f, "no cgroup v2 at {}: mount it there, or set --cgroup to its path", path.display())
@@ -92,10 +102,16 @@ pub(crate) async fn check(
     let mut missing = Vec::new();
     if !rustix::process::geteuid().is_root() {
         missing.push(Missing::Root);
+    } else if let lacking @ [_, ..] = &missing_capabilities()[..] {
+        // Without them, the verifier is stricter, and its reason misleads.
+        missing.extend(lacking.iter().copied().map(Missing::Capability));
     } else if let Err(error) = check_kernel(config, purpose) {
         // Only root can probe the kernel. Features with a fallback are logged later, when the datapath is
         // loaded.
         missing.push(Missing::Kernel(error));
+    }
+    if netlink.lacks_vxlan().await {
+        missing.push(Missing::Vxlan);
     }
     if filesystem_type(&config.cgroup) != Some(CGROUP2_MAGIC) {
         missing.push(Missing::CgroupV2(config.cgroup.clone()));
@@ -151,6 +167,19 @@ fn check_kernel(config: &Config, purpose: Purpose) -> Result<(), DatapathError> 
         ..NodeConfig::default()
     };
     verify_programs(&kernel, constants)
+}
+
+/// Returns the names of the capabilities that the agent needs and lacks.
+fn missing_capabilities() -> Vec<&'static str> {
+    let Ok(own) = capabilities(None) else { return Vec::new() };
+    // SYS_ADMIN includes the first two (capabilities(7)).
+    let needed = [
+        ("BPF", CapabilitySet::BPF | CapabilitySet::SYS_ADMIN),
+        ("PERFMON", CapabilitySet::PERFMON | CapabilitySet::SYS_ADMIN),
+        ("NET_ADMIN", CapabilitySet::NET_ADMIN),
+        ("NET_RAW", CapabilitySet::NET_RAW),
+    ];
+    needed.into_iter().filter(|(_, any)| !own.effective.intersects(*any)).map(|(name, _)| name).collect()
 }
 
 /// Whether a program or a tunnel interface uses a UDP port.

@@ -57,6 +57,28 @@ fn packets_pass_on_6_12() {
     assert_passes("6.12", PACKETS);
 }
 
+/// Machines on which users of other eBPF programs have got misleading errors.
+#[test]
+fn the_check_names_what_a_node_lacks_on_6_1() {
+    let script = r#"
+        PATH=$PATH:/usr/sbin
+        expect() {
+            text=$1; shift
+            "$@" "$0" --check --cluster a --cluster-id 1 --node a1 --kvstore-endpoint http://127.0.0.1:2379 >/run/log 2>&1
+            grep -q "$text" /run/log || { echo "expected: $text"; cat /run/log; exit 1; }
+        }
+        mkdir -p /etc/modprobe.d && echo 'install vxlan /bin/false' >/etc/modprobe.d/test.conf
+        echo 0 >/proc/sys/net/core/bpf_jit_enable
+        expect 'install its module vxlan' env
+        rm /etc/modprobe.d/test.conf
+        expect 'sysctl net.core.bpf_jit_enable=1' env
+        ! grep vxlan /run/log || exit 1
+        expect 'no capability PERFMON' setpriv --bounding-set -sys_admin,-perfmon
+        expect 'user namespace of the host' unshare --user --map-root-user
+        [ ! -e /sys/class/net/lb_probe ]"#;
+    assert_succeeds("6.1", script, &Programs::beside_this().unwrap().agent());
+}
+
 /// Linux 5.10 has no pointers as arguments of global functions.
 #[test]
 fn the_agent_explains_a_rejection_on_5_10() {

@@ -110,6 +110,12 @@ impl Netlink {
         self.interface(name).await?.ok_or_else(missing)
     }
 
+    /// Whether the kernel does not know VXLAN interfaces. Changes nothing, because it asks for one with an invalid MTU.
+    pub(crate) async fn lacks_vxlan(&self) -> bool {
+        let refused = self.add_overlay("lb_probe", 1, 1).await;
+        refused.is_err_and(|error| error.source.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error()))
+    }
+
     /// Returns all interfaces.
     pub(crate) async fn links(&self) -> Result<Vec<LinkMessage>, NetlinkError> {
         self.handle.link().get().execute().try_collect().await.map_err(failed("list interfaces"))

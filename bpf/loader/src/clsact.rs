@@ -30,7 +30,7 @@ pub(crate) fn marker(directory: &Path, program: &str) -> PathBuf {
 /// Attaches a program, or replaces the attached one atomically. Returns whether there was none.
 ///
 /// # Errors
-/// [`DatapathError::Attach`], or [`DatapathError::Pin`] for the marker.
+/// If the kernel has no clsact filters or refuses this one, or the marker cannot be pinned.
 pub(crate) fn attach(
     program: &mut SchedClassifier,
     program_at: InterfaceProgram,
@@ -38,7 +38,12 @@ pub(crate) fn attach(
     directory: &Path,
 ) -> Result<bool, DatapathError> {
     let (name, hook) = program_at;
-    let refused = |source| DatapathError::Attach { program: name, target: interface.to_owned(), source };
+    let refused = |source| match source {
+        ProgramError::TcError(error) if errno(&error) == Some(libc::ENOENT) => {
+            DatapathError::NoClsact { program: name, interface: interface.to_owned() }
+        }
+        source => DatapathError::Attach { program: name, target: interface.to_owned(), source },
+    };
     let priority = priority(program_at);
     match tc::qdisc_add_clsact(interface) {
         Err(error) if errno(&error) != Some(libc::EEXIST) => return Err(refused(error.into())),

@@ -50,6 +50,16 @@ pub enum DatapathError {
     },
     #[error("cannot detach program {program} from {interface:?}")]
     Detach { program: &'static str, interface: String, source: Box<ProgramError> },
+    #[error(
+        "this process may not use BPF: run it in the user namespace of the host, with the capability BPF, and with a seccomp \
+         profile that allows the call bpf"
+    )]
+    NotPermitted,
+    #[error(
+        "cannot attach program {program} to {interface:?}: the kernel lacks the module sch_ingress or cls_bpf; install them, or use \
+         Linux 6.6 or newer"
+    )]
+    NoClsact { program: &'static str, interface: String },
     #[error("the kernel {release} does not support {feature}: use a kernel that is built with it")]
     MissingFeature { release: String, feature: Feature },
     #[error("cannot replace program {program} of the pinned link {path}")]

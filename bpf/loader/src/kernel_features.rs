@@ -1,6 +1,7 @@
 //! Detects features of the running kernel, and says what replaces a missing one.
 
 use std::fmt;
+use std::io::ErrorKind;
 
 use aya::maps::MapType;
 use aya::programs::{ProgramType, SchedClassifier, TcAttachType};
@@ -64,8 +65,14 @@ impl Kernel {
     /// Detects the features of the running kernel.
     ///
     /// # Errors
-    /// [`DatapathError::MissingFeature`] if it lacks a feature without a fallback.
+    /// [`DatapathError::MissingFeature`] if it lacks a feature without a fallback, and [`DatapathError::NotPermitted`] if this
+    /// process may not use BPF at all.
     pub fn probe() -> Result<Self, DatapathError> {
+        if is_map_supported(MapType::RingBuf)
+            .is_err_and(|error| error.io_error.kind() == ErrorKind::PermissionDenied)
+        {
+            return Err(DatapathError::NotPermitted);
+        }
         Self::with(release(), is_supported)
     }
 

@@ -51,6 +51,9 @@ impl fmt::Display for Rejection {
             "the verifier of Linux {kernel} rejects the BPF program {program}: \"{}\"; ",
             self.reason()
         )?;
+        if self.reason().contains("non-JITed") {
+            return write!(f, "turn on the kernel's JIT compiler: sysctl net.core.bpf_jit_enable=1");
+        }
         if kernel_features::is_older_than_tested(kernel) {
             let (major, minor) = OLDEST_TESTED;
             write!(f, "use Linux {major}.{minor} or newer, or ask for support of this kernel")?;

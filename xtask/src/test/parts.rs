@@ -59,7 +59,12 @@ const fn guest(linux: Linux) -> Need {
 const PARTS: &[Part] = &[
     part("kernels", Level::Gate, &[guest(LINUX_6_1)], &["kernels::programs_load_on_6_1"]),
     part("kernels", Level::Gate, &[guest(LINUX_6_12)], &["kernels::programs_load_on_6_12"]),
-    part("kernels", Level::Full, &[guest(LINUX_6_1)], &["kernels::packets_pass_on_6_1"]),
+    part(
+        "kernels",
+        Level::Full,
+        &[guest(LINUX_6_1)],
+        &["kernels::packets_pass_on_6_1", "kernels::the_check_names_what_a_node_lacks_on_6_1"],
+    ),
     part("kernels", Level::Full, &[guest(LINUX_6_12)], &["kernels::packets_pass_on_6_12"]),
     part("kernels", Level::Full, &[guest(LINUX_6_18)], &["kernels::programs_load_on_6_18"]),
     part("kernels", Level::Full, &[guest(LINUX_7_3)], &["kernels::programs_load_on_7_3"]),
