@@ -149,10 +149,10 @@ impl DeclaredObject<'_> {
     /// Returns the kind of the object, or `None` if it is not supported.
     ///
     /// # Errors
-    /// If only another version of the kind is.
+    /// If only another version of the kind is, or if the kind is misspelled.
     pub(super) fn kind(&self) -> Result<Option<Kind>, ManifestError> {
         let TypeMeta { api_version, kind } = &self.object_type;
-        let Some(known) = supported(kind) else { return Ok(None) };
+        let Some(known) = supported(kind) else { return self.check_spelling().map(|()| None) };
         let version = known.api_version();
         let group =
             |version: &str| version.rsplit_once('/').map_or_else(String::new, |(group, _)| group.to_owned());
@@ -164,6 +164,23 @@ impl DeclaredObject<'_> {
             return Err(ManifestError { position: None, message });
         }
         Ok(Some(known))
+    }
+
+    /// Kinds that we do not read are ignored, but a typo must not switch a policy off in silence.
+    ///
+    /// # Errors
+    /// If the kind differs from a supported one of its API version by case, or by one letter.
+    pub(super) fn check_spelling(&self) -> Result<(), ManifestError> {
+        let TypeMeta { api_version, kind } = &self.object_type;
+        let meant = Kind::ALL.iter().find(|known| {
+            known.is_in_manifests()
+                && known.api_version() == api_version
+                && known.name() != kind
+                && strsim::osa_distance(&known.name().to_lowercase(), &kind.to_lowercase()) <= 1
+        });
+        let Some(meant) = meant else { return Ok(()) };
+        let message = format!("{api_version} has no kind {kind}, use {}", meant.name());
+        Err(ManifestError { position: None, message })
     }
 }
 

@@ -133,10 +133,11 @@ fn declared_policy(
     declared: DeclaredObject<'_>,
 ) -> Result<Option<PolicyManifest>, (Option<ObjectId>, ManifestError)> {
     let id = declared.id();
+    let named = |error| (Some(id.clone()), error);
+    declared.check_spelling().map_err(named)?;
     let Some(kind) = PolicyKind::ALL.into_iter().find(|kind| kind.as_str() == id.kind()) else {
         return Ok(None);
     };
-    let named = |error| (Some(id.clone()), error);
     if declared.kind().map_err(named)?.is_none() {
         return Ok(None);
     }

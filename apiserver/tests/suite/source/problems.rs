@@ -44,6 +44,10 @@ fn an_invalid_field_is_reported_with_its_position() {
             "all.yaml: EndpointSlice default/s: unsupported version discovery.k8s.io/v1beta1 of \
              EndpointSlice, use discovery.k8s.io/v1",
         ),
+        (
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolcy\nmetadata: {name: p, namespace: shop}\n",
+            "all.yaml: NetworkPolcy shop/p: networking.k8s.io/v1 has no kind NetworkPolcy, use NetworkPolicy",
+        ),
     ];
     for (text, expected) in cases {
         // Many pods depend on a node or namespace.
