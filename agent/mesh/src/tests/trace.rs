@@ -318,6 +318,8 @@ fn obstacles_before_the_first_packet_are_named() {
     };
     put(&mut mesh, &local_service("shop/db", &service("10.96.0.1", false))).unwrap();
     put(&mut mesh, &local_service("shop/cart", &service("10.96.0.2", true))).unwrap();
+    let headless = LocalService { addresses: Vec::new(), ..service("10.96.0.3", true) };
+    put(&mut mesh, &local_service("shop/queue", &headless)).unwrap();
     let backends = [("10.2.1.10", vec![("http", Protocol::Tcp, 8080)])];
     put(&mut mesh, &service_record("b", "shop/db", &backends)).unwrap();
     let maps = mesh.desired();
@@ -355,6 +357,7 @@ fn obstacles_before_the_first_packet_are_named() {
             "add port 81/TCP",
         ),
         (of("shop/db", Some("b")), 80, StepKind::Destination, "it is not global", "service.cilium.io/global"),
+        (of("shop/queue", Some("b")), 80, StepKind::Destination, "it is headless", "clusterIP: None"),
         (
             of("shop/db", None),
             0,

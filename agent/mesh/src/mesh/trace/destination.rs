@@ -143,6 +143,13 @@ impl Mesh {
             );
             return fail(None, text, global_advice(name, own));
         }
+        if let Some(other) = cluster.filter(|other| *other != own)
+            && service.addresses.is_empty()
+        {
+            let text =
+                format!("service {name} of cluster {own} has no backends of cluster {other}: it is headless");
+            return fail(None, text, format!("create Service {name} again, without `clusterIP: None`"));
+        }
         let is_asked = |port: &&LocalPort| {
             question.port == 0 || protocol_numbers(port.protocol).contains(&question.protocol)
         };
