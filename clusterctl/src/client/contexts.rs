@@ -138,11 +138,17 @@ impl Contexts {
             return Ok(local());
         }
         let known = list(entries.iter().flatten().map(|entry| &entry.name));
+        let of_demo = match &demo {
+            Ok(Some((_, demo))) => {
+                format!("; the demo has {}", list(demo.clusters.iter().map(|entry| &entry.name)))
+            }
+            Ok(None) => String::new(),
+            Err(_) => "; a cluster of `demo up` needs sudo".to_owned(),
+        };
         Err(anyhow!(
             "unknown cluster {name:?}: {} has {known}, and the kubeconfig has the contexts {contexts}; add it to one of \
-             them, or use the address of its admin API, such as unix://{LOCAL_SOCKET}{}",
-            path.display(),
-            if demo.is_err() { "; a cluster of `demo up` needs sudo" } else { "" }
+             them, or use the address of its admin API, such as unix://{LOCAL_SOCKET}{of_demo}",
+            path.display()
         ))
     }
 

@@ -79,12 +79,15 @@ impl Workloads {
 
     /// Says why a selector selects no pod.
     pub(super) fn missing(&self, selector: &Selector) -> String {
-        let limited_to = |key| match values(selector, key) {
-            Some(values) => values.join(" or "),
-            None => "any".to_owned(),
+        let limited_to = |noun, key| match values(selector, key) {
+            Some(values) => format!("{noun} {}", values.join(" or ")),
+            None => format!("any {noun}"),
         };
-        let place =
-            format!("namespace {} of cluster {}", limited_to(NAMESPACE_LABEL), limited_to(CLUSTER_LABEL));
+        let place = format!(
+            "{} of {}",
+            limited_to("namespace", NAMESPACE_LABEL),
+            limited_to("cluster", CLUSTER_LABEL)
+        );
         let is_place = |expression: &LabelExpression| {
             matches!(expression.key.key.as_str(), NAMESPACE_LABEL | CLUSTER_LABEL)
         };
