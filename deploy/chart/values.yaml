@@ -115,7 +115,7 @@ resources: {requests: {cpu: 50m, memory: 150Mi}}
 tolerations: [{operator: Exists}]
 # Of the agent
 priorityClassName: system-node-critical
-# Nodes whose agents are replaced at the same time, at least one
+# How many agents an upgrade replaces at the same time, at least one
 maxUnavailable: 10%
 
 # The apiserver, which runs the store of this cluster

@@ -42,7 +42,7 @@ const DEFAULT_LAST: u64 = 20;
 #[command(after_help = EXAMPLES)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct Observe {
-    /// Clusters whose nodes are asked [default: all clusters of the configuration; without one, the cluster of this machine
+    /// Show flows of these clusters [default: all clusters of the configuration; without one, the cluster of this machine
     /// or of the current context]
     ///
     /// With a single cluster, the output includes the flows of connected clusters that share them (`clusterctl connect

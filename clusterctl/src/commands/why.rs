@@ -51,7 +51,7 @@ pub(crate) struct Why {
     /// The server is a pod, even if a service has the same name
     #[arg(long)]
     pod: bool,
-    /// Print a policy that allows the connection, for the cluster whose policies deny it
+    /// Print a policy that allows the connection. Apply it in the cluster that denies it
     #[arg(long)]
     policy: bool,
     /// Output format

@@ -52,7 +52,7 @@ fn side_flags() -> Vec<Flag> {
             ["pod", "from-pod", "to-pod"],
             None,
             "[CLUSTER/]NAMESPACE/NAME",
-            "a pod, or all pods whose names start with this text",
+            "a pod. NAME can be a prefix",
             Condition::Side {
                 source: |filter, value| text(&mut filter.source_pod, value),
                 destination: |filter, value| text(&mut filter.destination_pod, value),

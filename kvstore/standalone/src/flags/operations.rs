@@ -105,12 +105,7 @@ pub(super) const OTHERS: &[Flag] = &[
     ignored("distributed-tracing-service-name", Text, "etcd", NO_TRACING),
     ignored("distributed-tracing-instance-id", Text, "", NO_TRACING),
     ignored("distributed-tracing-sampling-rate", Integer, "0", NO_TRACING),
-    supported(
-        "cors",
-        Text,
-        "*",
-        "Web origins whose pages may use the HTTP API, separated by commas; * for all",
-    ),
+    supported("cors", Text, "*", "Origins that may use the HTTP API (CORS), separated by commas; * for all"),
     supported(
         "host-whitelist",
         Text,

@@ -55,19 +55,19 @@ pub(super) const PEER_TLS: &[Flag] = &[
         "peer-cert-allowed-cn",
         Text,
         "",
-        "Accept only members whose certificate has one of these common names",
+        "Require one of these common names in a member's certificate",
     ),
     supported(
         "peer-cert-allowed-hostname",
         Text,
         "",
-        "Accept only members whose certificate is valid for one of these host names",
+        "Require one of these host names in a member's certificate",
     ),
     supported(
         "peer-skip-client-san-verification",
         Switch,
         "false",
-        "Accept members whose certificate is not valid for their address",
+        "Do not check a member's address against its certificate",
     ),
     supported(
         "peer-auto-tls",

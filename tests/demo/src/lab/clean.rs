@@ -3,7 +3,7 @@
 use clap::Args;
 use landbridge_output::print_line;
 
-/// Remove labs whose process was killed
+/// Remove labs that a killed process left behind
 ///
 /// Labs of `up` and labs in use stay.
 #[derive(Args)]
