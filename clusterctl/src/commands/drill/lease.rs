@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::{join_all, try_join_all};
@@ -62,9 +62,18 @@ impl Injection {
     }
 }
 
-/// The time of day. Unlike `Instant`, it advances while a laptop sleeps.
-fn wall_time() -> Duration {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+/// A time by two clocks: `Instant` stands still while a laptop sleeps, and the time of day can step back.
+#[derive(Clone, Copy)]
+struct Timestamp(Instant, SystemTime);
+
+impl Timestamp {
+    fn now() -> Self {
+        Self(Instant::now(), SystemTime::now())
+    }
+
+    fn elapsed(self) -> Duration {
+        self.0.elapsed().max(self.1.elapsed().unwrap_or_default())
+    }
 }
 
 impl Lease {
@@ -141,16 +150,16 @@ impl Lease {
     pub(super) async fn keep(&self, missing: &[Vec<MissingNode>]) -> anyhow::Error {
         let renew =
             async |(injection, missing): (&Injection, &Vec<MissingNode>)| -> anyhow::Result<Infallible> {
-                let mut renewed = wall_time();
+                let mut renewed = Timestamp::now();
                 loop {
                     sleep(RENEWAL_INTERVAL).await;
-                    let asked = wall_time();
+                    let asked = Timestamp::now();
                     // Another request would begin the fault again.
-                    if asked.saturating_sub(renewed) > LEASE {
+                    if renewed.elapsed() > LEASE {
                         bail!("the fault has ended with its lease, because this program was suspended");
                     }
                     let response = injection.renew(missing).await;
-                    let age = wall_time().saturating_sub(renewed);
+                    let age = renewed.elapsed();
                     match response {
                         Ok(()) => renewed = asked,
                         Err(error) if age + RENEWAL_INTERVAL + CALL_TIMEOUT > LEASE => {
