@@ -212,6 +212,9 @@ impl PeerWatcher {
                         drop((records, feed));
                         return self.wait_for_fewer_records(limit).await;
                     }
+                    if let Some(phase) = records.interrupted_phase() {
+                        self.set_phase(phase);
+                    }
                 }
                 changed = rules.changed() => {
                     if changed.is_err() { return }
@@ -293,7 +296,7 @@ impl PeerWatcher {
             records.needs_full_sync = true;
             // This replica has all records. The publisher writes them.
             self.set_mirrored(records.revision);
-            self.set_phase(Phase::Synced);
+            self.set_phase(records.interrupted_phase().unwrap_or(Phase::Synced));
             return;
         }
         let is_full_sync = records.needs_full_sync;
@@ -316,7 +319,7 @@ impl PeerWatcher {
                     self.state.send_modify(|state| state.counts = counts);
                 }
                 self.state.send_if_modified(|state| !std::mem::replace(&mut state.is_written, true));
-                self.set_phase(Phase::Synced);
+                self.set_phase(records.interrupted_phase().unwrap_or(Phase::Synced));
             }
             Some(Err(error)) => {
                 warn!(cluster = %self.name, error = chain(&error), "cannot write records of a peer");

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use futures_util::FutureExt;
+use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Feed, FeedEvent, Write};
 use landbridge_kvstore_schema::{Capabilities, ClusterConfig, ClusterId, EndpointSlicesExportMode};
 
 use super::super::mirror::{Counts, Mirror};
+use super::super::state::Phase;
 
 /// Maximum number of changes that are written at once.
 const MAX_BATCH_LEN: usize = 256;
@@ -21,6 +23,8 @@ pub(super) struct PeerRecords {
     /// Revision of the peer's store that `mirror` reflects.
     pub(super) revision: i64,
     pub(super) list: ListState,
+    /// Why the watch delivers no changes. `None` while it does.
+    interruption: Option<String>,
     pub(super) needs_full_sync: bool,
     /// `false` after a failed request, until the next retry.
     pub(super) can_write: bool,
@@ -52,6 +56,7 @@ impl PeerRecords {
             pending: Vec::new(),
             revision: 0,
             list: ListState::Incomplete,
+            interruption: None,
             needs_full_sync: true,
             can_write: true,
             reported_changes: 0,
@@ -60,6 +65,7 @@ impl PeerRecords {
     }
 
     fn apply(&mut self, event: FeedEvent) {
+        self.interruption = None;
         let (writes, revision) = match event {
             FeedEvent::Upsert(record) => (self.mirror.upsert(&record.key, record.value), record.mod_revision),
             FeedEvent::Delete { key, revision } => (self.mirror.delete(&key), revision),
@@ -73,8 +79,8 @@ impl PeerRecords {
             FeedEvent::Progress { revision } => (Vec::new(), revision),
             // The watcher handles it.
             FeedEvent::TooManyKeys { .. } => return,
-            // The probe reports the reason.
-            FeedEvent::Interrupted { .. } => {
+            FeedEvent::Interrupted { error } => {
+                self.interruption = Some(chain(&error));
                 if self.list == ListState::Complete {
                     self.list = ListState::Unverified;
                 }
@@ -89,6 +95,12 @@ impl PeerRecords {
         if !self.needs_full_sync {
             self.pending.extend(writes);
         }
+    }
+
+    /// The phase while the watch is interrupted. A store may answer probes long before the watch is back.
+    pub(super) fn interrupted_phase(&self) -> Option<Phase> {
+        let error = self.interruption.as_ref()?;
+        Some(Phase::Syncing { waiting_for: format!("the changes of its records: {error}") })
     }
 
     /// Whether counts have to be reported, a request has to be retried, or a new list is needed.

@@ -106,7 +106,12 @@ async fn records_of_a_wiped_peer_stay_until_it_has_published_again() {
         fs::rename(aside, manifest).unwrap();
     }
     paris.wait_until_synced("lyon").await;
-    assert_eq!(paris.list("cilium/cache/").await, before);
+    // A rebuilt store has one more identity, which keeps new numbers away from lost ones.
+    let is_mark =
+        |(_, value): &(String, Vec<u8>)| String::from_utf8_lossy(value).contains("landbridge:restored=");
+    let (marks, records): (Vec<_>, Vec<_>) = paris.list("cilium/cache/").await.into_iter().partition(is_mark);
+    assert_eq!(marks.len(), 1, "the peer is synced before its rebuilt store was read");
+    assert_eq!(records, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
