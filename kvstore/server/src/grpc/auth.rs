@@ -11,7 +11,7 @@ use landbridge_kvstore_store::auth::{AuthChange, AuthError, AuthStore};
 use tonic::{Request, Response, Status};
 
 use super::proto::etcdserverpb as pb;
-use super::service::{Service, is_since_3_6};
+use super::service::Service;
 use super::status;
 use crate::access::Credentials;
 use users::{permission_from_proto, permission_to_proto};
@@ -27,20 +27,16 @@ macro_rules! changed {
 impl pb::auth_server::Auth for Service {
     async fn auth_status(
         &self,
-        request: Request<pb::AuthStatusRequest>,
+        _: Request<pb::AuthStatusRequest>,
     ) -> Result<Response<pb::AuthStatusResponse>, Status> {
         if self.authorizer().options().is_none() {
             let header = Some(self.header_now());
             return Ok(Response::new(pb::AuthStatusResponse { header, enabled: false, auth_revision: 0 }));
         }
+        // Clients ask whether they have to log in, as in etcd since 3.6.
+        self.engine().read_barrier().await?;
         let state = |auth: &AuthStore| (auth.is_enabled(), auth.revision());
-        let (header, (enabled, auth_revision)) = if is_since_3_6(request.metadata().as_ref()) {
-            // Clients ask whether they have to log in.
-            self.engine().read_barrier().await?;
-            (self.header_now(), state(&self.engine().auth().borrow()))
-        } else {
-            self.read_users(&request, |auth, by| auth.check_root(by).map(|()| state(auth))).await?
-        };
+        let (header, (enabled, auth_revision)) = (self.header_now(), state(&self.engine().auth().borrow()));
         Ok(Response::new(pb::AuthStatusResponse { header: Some(header), enabled, auth_revision }))
     }
 

@@ -11,7 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::proto::etcdserverpb as pb;
-use super::service::{Service, is_since_3_6};
+use super::service::Service;
 use super::status;
 use crate::access::Credentials;
 use crate::access::Permissions;
@@ -152,9 +152,8 @@ impl pb::maintenance_server::Maintenance for Service {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        if is_since_3_6(request.metadata().as_ref()) {
-            self.authorize(&Credentials::of(request.extensions()), |_| Ok(())).await?;
-        }
+        // As in etcd since 3.6.
+        self.authorize(&Credentials::of(request.extensions()), |_| Ok(())).await?;
         let status = self.engine().status();
         let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());

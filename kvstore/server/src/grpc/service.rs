@@ -28,7 +28,7 @@ const CLIENT_VERSION: &str = "client-api-version";
 
 /// Whether the client of a request states that it has the API of etcd 3.6 or newer.
 ///
-/// Some rules have changed with 3.6, and each client gets those that it knows.
+/// A client can state anything. So this may choose the form of an error, but never a check.
 pub(super) fn is_since_3_6(headers: &HeaderMap) -> bool {
     let version = headers.get(CLIENT_VERSION).and_then(|version| version.to_str().ok());
     let mut numbers = version.into_iter().flat_map(|version| version.split('.')).map(str::parse::<u32>);

@@ -34,6 +34,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("lease grant 600", ANONYMOUS, OPEN_IN_ETCD),
     ("member list", ANONYMOUS, OPEN_IN_ETCD),
     ("alarm list", ANONYMOUS, OPEN_IN_ETCD),
+    ("endpoint status", ANONYMOUS, "etcd before 3.6 allows this without a login"),
     ("endpoint hashkv", ANONYMOUS, LOST_CODE),
     ("defrag", ANONYMOUS, LOST_CODE),
     ("--user alice:hers endpoint hashkv", DENIED, LOST_CODE),

@@ -89,6 +89,7 @@ pub(crate) const NOT_GENERATED: &[&str] = &[
     "from users other than root: compactions, hashes, alarms, the remaining time of leases, inner \
      transactions; without a user: leases and empty transactions. Before 3.5.28, etcd does not check \
      permissions for these, but ours does (see `tests/suite/api/auth/newer_versions.rs`)",
+    "without a valid token of root: whether authentication is on. etcd 3.5 refuses that, but later versions and ours do not",
     "permissions of one role that start with the same key: an unstable sort determines which of them etcd \
      changes",
     "from users other than root, in a transaction: a put with `prev_kv`, because etcd returns the value \

@@ -176,9 +176,13 @@ impl Client {
         match users {
             Users::Enable => call!(auth_enable(pb::AuthEnableRequest {})),
             Users::Disable => call!(auth_disable(pb::AuthDisableRequest {})),
-            Users::Status => call!(auth_status(pb::AuthStatusRequest {}), status => {
-                AuthReply::Status { enabled: status.enabled, revision: status.auth_revision }
-            }),
+            Users::Status => {
+                // Only a caller that is logged in as root gets this far, see `NOT_GENERATED`.
+                self.auth.role_list(with(pb::AuthRoleListRequest {}, token)).await?;
+                call!(auth_status(pb::AuthStatusRequest {}), status => {
+                    AuthReply::Status { enabled: status.enabled, revision: status.auth_revision }
+                })
+            }
             Users::Authenticate(request) => {
                 let name = request.name.clone();
                 let response = self.auth.authenticate(with(request, token)).await?.into_inner();

@@ -189,7 +189,6 @@ async fn as_other_users(lines: &mut Transcript, anonymous: &User, root: &User) {
         [("nobody", anonymous), ("ann", &ann), ("a stranger", &stranger), ("an empty token", &empty)]
     {
         lines.0.extend(["-- ", who, "\n"]);
-        status(lines, user).await;
         lists(lines, user).await;
         for name in ["ann", "root", "none", ""] {
             get_user(lines, user, name).await;

@@ -152,12 +152,12 @@ async fn permission_for_a_lease_with_many_keys_depends_on_each_key() {
     ours.stop().await;
 }
 
-/// Clients since 3.6 may ask without a login whether they need one, but not for the state of a member.
+/// Clients may ask without a login whether they need one, but not for the state of a member.
 #[tokio::test]
-async fn newer_clients_need_a_login_for_other_calls() {
+async fn the_version_of_a_client_does_not_decide_what_needs_a_login() {
     let (ours, anonymous, _, _) = users().await;
     let mut maintenance = pb::maintenance_client::MaintenanceClient::new(anonymous.channel.clone());
-    for (version, may_ask, may_see) in [("3.5.16", false, true), ("3.7.0", true, false)] {
+    for version in ["3.5.16", "3.7.0"] {
         fn request<T>(version: &str, message: T) -> tonic::Request<T> {
             let mut request = tonic::Request::new(message);
             request.metadata_mut().insert("client-api-version", version.parse().unwrap());
@@ -165,7 +165,7 @@ async fn newer_clients_need_a_login_for_other_calls() {
         }
         let asked = anonymous.auth().auth_status(request(version, pb::AuthStatusRequest {})).await;
         let seen = maintenance.status(request(version, pb::StatusRequest {})).await;
-        assert_eq!((asked.is_ok(), seen.is_ok()), (may_ask, may_see), "{version}: {asked:?} {seen:?}");
+        assert_eq!((asked.is_ok(), seen.is_ok()), (true, false), "{version}: {asked:?} {seen:?}");
     }
     ours.stop().await;
 }
