@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use landbridge_bpf_loader::maps::{Address, MAX_UPLINKS, NodeConfig, Uplink};
 use landbridge_bpf_loader::{ConnectedSockets, Datapath, DatapathOptions, Kernel};
 use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
-use landbridge_kvstore_client::{ClientError, KvClient};
+use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
 use landbridge_kvstore_schema::{Keyspace, Node, Origin, RecordName};
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
@@ -28,6 +29,7 @@ use crate::datapath::reconciler::HealthChecks;
 use crate::datapath::reconciler::{self, Inputs, Outputs, Reconciler};
 use crate::datapath::state_dir::StateDir;
 use crate::datapath::view::{NodeView, SyncStatus};
+use crate::datapath::writer::NetworkChanged;
 use crate::flows::flow::FlowResolver;
 use crate::flows::monitor::Monitor;
 use crate::flows::recorder::FlowRecorder;
@@ -57,6 +59,9 @@ const NODE_RECORD_TIMEOUT: Duration = Duration::from_mins(2);
 const NODE_RECORD_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the wait is logged.
 const NODE_RECORD_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long the network of a node may be incomplete while somebody changes it, such as without a default route.
+const CHANGE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// An agent whose interfaces, programs and sockets are ready. No task runs yet.
 pub struct Agent {
@@ -97,6 +102,43 @@ impl ReadinessChecks {
 }
 
 impl Agent {
+    /// Runs the agent until `shutdown` completes. If the network of the node changes, it sets everything up again, as a
+    /// restart would. Traffic goes on meanwhile.
+    ///
+    /// # Errors
+    /// As for [`Agent::bind`] and [`Agent::run_until`].
+    pub async fn run(config: Config, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+        let mut shutdown = pin!(shutdown);
+        let mut patience = Duration::ZERO;
+        loop {
+            let agent = tokio::select! {
+                agent = Self::bind_within(&config, patience) => agent?, // no task runs yet
+                () = &mut shutdown => return Ok(()),
+            };
+            match Box::pin(agent.run_until(&mut shutdown)).await {
+                Err(error) if error.is::<NetworkChanged>() => {
+                    warn!(reason = %error.root_cause(), "setting up the node again");
+                }
+                ended => return ended,
+            }
+            patience = CHANGE_TIMEOUT;
+        }
+    }
+
+    /// Tries [`Agent::bind`] again until `patience` has passed.
+    async fn bind_within(config: &Config, patience: Duration) -> anyhow::Result<Self> {
+        let (deadline, mut backoff) = (Instant::now() + patience, Backoff::default());
+        loop {
+            match Box::pin(Self::bind(config.clone())).await {
+                Err(error) if Instant::now() < deadline => {
+                    warn!(error = format!("{error:#}"), "cannot set up the node, will retry");
+                }
+                bound => return bound,
+            }
+            sleep(backoff.failed()).await;
+        }
+    }
+
     /// Sets up interfaces, programs and sockets. Only a new node needs the store for that.
     ///
     /// # Errors

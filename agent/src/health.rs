@@ -6,7 +6,7 @@
 //!               └────────────────────────── replies ◄─────────────────────────────────────────────┘
 //! ```
 //!
-//! The kernel of the other node replies, not its agent. So a restarting agent does not look like a dead node. Agents
+//! The BPF programs of the other node reply, not its agent. So a restarting agent does not look like a dead node. Agents
 //! send notices about changes to the router addresses of other nodes.
 
 pub(crate) mod icmp;
@@ -88,7 +88,8 @@ impl HealthProber {
         let (health, results) = watch::channel(Health::default());
         let [.., high, low] = std::process::id().to_be_bytes();
         let echo = Echo {
-            identifier: u16::from_be_bytes([high, low]),
+            // 0 is that of notices.
+            identifier: u16::from_be_bytes([high, low]).max(1),
             secret: RandomState::new().hash_one(std::process::id()),
         };
         let packet_len = u16::try_from(packet_len).unwrap_or(u16::MAX);

@@ -8,6 +8,7 @@
 //! - The target of an entry is written before the entry, and deleted after it.
 //! - Upserts come first, so that an address that stays in the maps always has an entry.
 //! - A rule set is complete before an endpoint refers to it. The old rule set is deleted later.
+//! - An identity counts as [known](PolicyKey::known) only while endpoints have the rules for it.
 //! - Verdicts do not change when a CIDR gets or loses its identity, see `transition_rules`.
 
 pub(crate) mod limits;
@@ -102,9 +103,11 @@ impl MapContents {
         let used = self.policy_sets();
         let for_old_cidrs = self.rules_without(&used, actual);
         let (present, wanted) = (with(&actual.policy, &for_new_cidrs), with(&self.policy, &for_old_cidrs));
-        let (wrong, unused): (Vec<&PolicyKey>, Vec<&PolicyKey>) =
-            stale(&wanted, &present).partition(|key| used.contains(&key.set));
-        writes.extend(policy_upserts(&wanted, &present));
+        let (wrong, unused): (Vec<&PolicyKey>, Vec<&PolicyKey>) = stale(&wanted, &present)
+            .partition(|key| used.contains(&key.set) || key.set == PolicySet::NOT_ENFORCED);
+        let is_rule = |write: &MapWrite| !matches!(write, MapWrite::UpsertPolicy(key, _) if key.set == PolicySet::NOT_ENFORCED);
+        let (rules, known): (Vec<_>, Vec<_>) = policy_upserts(&wanted, &present).partition(is_rule);
+        writes.extend(rules);
         // Endpoints may still use the old set, so that its transition rules are deleted after the endpoints
         // have changed. But if another endpoint starts to use the set, they are deleted before: to deny
         // packets for a moment is safe, to allow them is not.
@@ -117,7 +120,7 @@ impl MapContents {
             changed(&self.endpoints, &actual.endpoints)
                 .map(|(key, value)| MapWrite::UpsertEndpoint(*key, *value)),
         );
-        writes.extend(delete_later.into_iter().map(|key| MapWrite::DeletePolicy(*key)));
+        writes.extend(delete_later.into_iter().map(|key| MapWrite::DeletePolicy(*key)).chain(known));
         writes.extend(self.sources.difference(&actual.sources).map(|key| MapWrite::InsertSource(*key)));
         writes.extend(
             changed(&self.services, &actual.services)

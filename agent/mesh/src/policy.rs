@@ -17,6 +17,8 @@
 //!   world also by CIDR.
 //! - A CIDR in a Kubernetes policy also selects pods and nodes. Pods with the same identity can be inside and outside of
 //!   the CIDR. So the programs look up a second identity for the address itself, in `IP_BLOCKS`.
+//! - A rule that denies pods by labels also denies those whose identity is unknown, in the clusters that it may select. The map
+//!   then lists the known identities of these clusters.
 //! - Ports by name are resolved for each pod (`named_ports`).
 //! - Selectors may use labels that identities leave out: pods with different ones have their own rule sets, and rules name such
 //!   peers by address (`peer_addresses`).
@@ -39,9 +41,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use landbridge_bpf_maps::{KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict};
+use landbridge_bpf_maps::{KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity};
 use landbridge_kvstore_schema::{
-    ClusterName, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
+    ClusterId, ClusterName, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
     PolicyRule, RecordError, Selector,
 };
 
@@ -101,6 +103,8 @@ pub(crate) struct Policies {
     /// Identities for the CIDRs in rules for this node's pods.
     pub(crate) cidr_identities: CidrIdentities,
     rule_sets: RuleSets,
+    /// The identities in the map, of each cluster whose unknown pods a rule denies.
+    known: BTreeMap<ClusterName, BTreeSet<u32>>,
 }
 
 /// The policies that select the pods of a subject, readable or not. `labels` are those of its identity.
@@ -217,7 +221,7 @@ impl Policies {
         if has_changed {
             self.resolved.clear();
         }
-        has_changed
+        has_changed || self.known.contains_key(cluster)
     }
 
     /// Notes that rules [depend on](Self::depend_on) a changed record of a cluster.
@@ -344,7 +348,30 @@ impl Policies {
             };
             (subject.clone(), endpoint_rules)
         });
-        (by_subject.collect(), self.rule_sets.entries())
+        let (by_subject, mut entries) = (by_subject.collect(), self.rule_sets.entries());
+        self.add_known_identities(&mut entries, context);
+        (by_subject, entries)
+    }
+
+    /// Adds the keys of known identities, as far as the map has room. Rules deny the others like unknown ones.
+    fn add_known_identities(
+        &mut self,
+        entries: &mut BTreeMap<PolicyKey, PolicyEntry>,
+        context: &PolicyContext<'_>,
+    ) {
+        let peers = entries.keys().map(|key| key.peer);
+        let denied: BTreeSet<u32> = peers.filter(|peer| *peer >= identity::FIRST_UNKNOWN_POD).collect();
+        self.known.clear();
+        for (cluster, records) in context.all_records() {
+            if records.id().is_some_and(|id| denied.contains(&unknown_pods_of(id))) {
+                let room = context.limits.policy.saturating_sub(entries.len());
+                let known: BTreeSet<u32> =
+                    records.identities().keys().take(room).map(|identity| identity.0).collect();
+                let entry = PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() };
+                entries.extend(known.iter().map(|identity| (PolicyKey::known(*identity), entry)));
+                self.known.insert(cluster.clone(), known);
+            }
+        }
     }
 
     /// Finds the policies that select the pods of each subject.
@@ -444,6 +471,11 @@ fn selectors_of(policy: &Policy) -> impl Iterator<Item = &Selector> {
         PolicyPeer::Pods(selector) => Some(selector),
         PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
     })
+}
+
+/// The peer in rules that stands for the pods of a cluster whose identity is unknown.
+fn unknown_pods_of(cluster: ClusterId) -> u32 {
+    identity::FIRST_UNKNOWN_POD + u32::from(cluster.get())
 }
 
 const fn full_policy_map(size: usize) -> FullMap {

@@ -62,12 +62,8 @@ async fn check(args: Args) -> anyhow::Result<()> {
 async fn run(args: Args) -> anyhow::Result<()> {
     let config = Config::try_from(args)?; // every setting is checked here, once
     let signal = shutdown_signal().context("cannot listen for signals")?;
-    let mut shutdown = Box::pin(async move {
+    let shutdown = async move {
         info!(signal = signal.await, "agent stopping, the datapath keeps its state");
-    });
-    let agent = tokio::select! {
-        agent = Agent::bind(config) => agent?, // interfaces, programs and sockets are ready, no task runs yet
-        () = &mut shutdown => return Ok(()),
     };
-    Box::pin(agent.run_until(shutdown)).await
+    Box::pin(Agent::run(config, shutdown)).await
 }

@@ -352,7 +352,7 @@ impl Reconciler {
     /// Follows a changed `PodCIDR` when the last pod is gone. Until then, pods have addresses from the old one.
     ///
     /// # Errors
-    /// [`NetworkChanged::PodCidr`]: the next agent uses the new one.
+    /// [`NetworkChanged::PodCidr`]: the next setup uses the new one.
     fn check_pod_cidr(&mut self) -> Result<(), NetworkChanged> {
         if let Some(published) = self.notice_pod_cidr()
             && self.endpoints.iter().next().is_none()

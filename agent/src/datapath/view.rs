@@ -85,6 +85,8 @@ pub(crate) struct NameQuery {
     pub(crate) identities: BTreeSet<u32>,
     /// Addresses whose identity is not known.
     pub(crate) unidentified: BTreeSet<IpAddr>,
+    /// Port and IP protocol number of calls that may go to a `NodePort`.
+    pub(crate) node_ports: BTreeSet<(u16, u8)>,
     pub(crate) policies: BTreeSet<PolicyLookup>,
 }
 
@@ -92,6 +94,7 @@ pub(crate) struct NameQuery {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
     pub(crate) addresses: BTreeMap<IpAddr, AddressName>,
+    pub(crate) node_ports: BTreeMap<(u16, u8), AddressName>,
     pub(crate) identities: BTreeMap<IpAddr, u32>,
     pub(crate) labels: BTreeMap<u32, Labels>,
     pub(crate) policies: BTreeMap<PolicyLookup, PolicyExplanation>,
@@ -273,6 +276,7 @@ impl NodeState<'_> {
         let labelled: BTreeSet<u32> = identities.values().copied().chain(query.identities).collect();
         Names {
             addresses: self.mesh.address_names(&query.addresses),
+            node_ports: self.mesh.node_port_names(&query.node_ports),
             identities,
             labels: labelled.into_iter().filter_map(labels).collect(),
             policies: query.policies.into_iter().filter_map(explain).collect(),

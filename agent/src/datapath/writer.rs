@@ -54,14 +54,14 @@ pub(crate) struct DatapathStats {
     pub(crate) maps: Vec<MapUsage>,
 }
 
-/// The network of the node has changed, so that the BPF programs no longer fit.
+/// The network of the node has changed, so that the BPF programs no longer fit. The agent sets everything up again.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NetworkChanged {
-    #[error("interface {OVERLAY_INTERFACE} is gone: the next start of the agent creates it again")]
+    #[error("interface {OVERLAY_INTERFACE} is gone")]
     Overlay,
-    #[error("the uplinks of the node are {0} now: the agent uses them from its next start on")]
+    #[error("the uplinks of the node are {0} now")]
     Uplinks(Uplinks),
-    #[error("the PodCIDR of the node is {0} now: the agent uses it from its next start on")]
+    #[error("the PodCIDR of the node is {0} now")]
     PodCidr(IpPrefix),
 }
 
@@ -244,7 +244,7 @@ impl DatapathWriter {
     /// Checks the overlay interface, and sets it up if another program has set it down.
     ///
     /// # Errors
-    /// [`NetworkChanged::Overlay`]: only a restart of the agent creates it again.
+    /// [`NetworkChanged::Overlay`]: only a new setup creates it again.
     pub(crate) async fn check_overlay(&self) -> Result<(), NetworkChanged> {
         match self.netlink.interface(OVERLAY_INTERFACE).await {
             Ok(Some(overlay)) if overlay.index == self.network.overlay => {

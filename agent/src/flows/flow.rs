@@ -19,8 +19,8 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{AddressName, PolicyExplanation, PolicyLookup};
 use landbridge_bpf_maps::{
-    Address, Direction, Event, EventKind, PolicyVerdict, Reason, SocketEvent, SocketPoint, SocketTranslation,
-    TracePoint,
+    Address, Direction, Event, EventKind, PolicyVerdict, Reason, ServiceKey, SocketEvent, SocketPoint,
+    SocketTranslation, TracePoint, identity,
 };
 use landbridge_kvstore_schema::{Label, Labels, NumericIdentity};
 use rustix::time::{ClockId, clock_gettime};
@@ -39,7 +39,7 @@ pub(crate) const ARRIVALS: [TracePoint; 5] = {
 /// Flags of a packet that created its connection's entry.
 const OPENS_TRACKED: u8 = Event::OPENS | Event::TRACKED;
 
-/// A packet, or a socket that calls a service.
+/// A packet, or the call of a service.
 ///
 /// The agent keeps many flows in memory, so they share their names.
 #[derive(Clone, Debug, PartialEq, Hash)]
@@ -111,6 +111,7 @@ pub(crate) struct FlowEndpoint {
 #[derive(Debug, Default)]
 struct FlowNames {
     addresses: BTreeMap<IpAddr, Arc<AddressName>>,
+    node_ports: BTreeMap<(u16, u8), Arc<AddressName>>,
     identities: BTreeMap<IpAddr, u32>,
     labels: BTreeMap<u32, Labels>,
     policies: BTreeMap<PolicyLookup, Arc<PolicyExplanation>>,
@@ -122,7 +123,7 @@ pub(crate) enum Verdict {
     Dropped,
     /// Policies deny the packet, but audit mode forwards it.
     Audit,
-    /// A socket got a backend.
+    /// A socket or a new connection got a backend.
     Translated,
 }
 
@@ -169,6 +170,17 @@ pub(crate) const fn is_audited(event: &Event) -> bool {
 /// Returns whether policies dropped the packet.
 pub(crate) const fn is_by_policy(reason: Reason) -> bool {
     matches!(reason, Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST)
+}
+
+/// Returns whether a packet was dropped on its way into a service, so that it still has the address that was called.
+const fn is_refused_call(event: &Event) -> bool {
+    event.kind == EventKind::Drop as u8
+        && matches!(Reason(event.sub_type), Reason::NO_SERVICE_BACKEND | Reason::FORBIDDEN_SOURCE)
+}
+
+/// Returns the key of [`FlowNames::node_ports`], if a port may be a `NodePort`.
+fn node_port(port: [u8; 2], protocol: u8) -> Option<(u16, u8)> {
+    ServiceKey::is_in_node_port_range(port).then_some((u16::from_be_bytes(port), protocol))
 }
 
 /// Returns the question that policies answered about a packet, if they decided about it.
@@ -233,6 +245,10 @@ impl Flow {
         let endpoint = |address: Address, port, identity| {
             FlowEndpoint::new(address.into(), if is_icmp { 0 } else { port }, identity, names)
         };
+        let mut destination = endpoint(event.destination, destination_port, event.destination_identity);
+        if is_refused_call(event) {
+            destination = destination.called(event.protocol, names);
+        }
         Some(Self {
             time: clock.time_of(event.time),
             verdict: match (drop_reason, is_audited(event)) {
@@ -247,7 +263,7 @@ impl Flow {
             },
             drop_reason,
             source: Some(endpoint(event.source, source_port, event.source_identity)),
-            destination: Some(endpoint(event.destination, destination_port, event.destination_identity)),
+            destination: Some(destination),
             protocol: event.protocol,
             details: FlowDetails::Packet(PacketDetails {
                 kind,
@@ -286,17 +302,32 @@ impl Flow {
         };
         // The translation ends before the backend only if there is none.
         let has_backend = point != SocketPoint::BeforeForward;
+        let of_packet = (!event.client.is_none()).then(|| {
+            let client = endpoint(event.client, event.client_port);
+            // The ipcache has no entries for hosts outside of the mesh.
+            FlowEndpoint {
+                identity: if client.identity == 0 { identity::WORLD } else { client.identity },
+                ..client
+            }
+        });
+        let is_of_pod =
+            |client: &FlowEndpoint| matches!(client.name.as_deref(), Some(AddressName::Pod { .. }));
         Self {
             time: clock.time_of(event.time),
             verdict: if has_backend { Verdict::Translated } else { Verdict::Dropped },
-            direction: Direction::Egress,
+            direction: if of_packet.as_ref().is_none_or(is_of_pod) {
+                Direction::Egress
+            } else {
+                Direction::Ingress
+            },
             drop_reason: (!has_backend).then_some(Reason::NO_SERVICE_BACKEND),
-            source: owner.map(|owner| FlowEndpoint::new(owner.address, 0, owner.identity, names)),
+            source: of_packet
+                .or_else(|| owner.map(|owner| FlowEndpoint::new(owner.address, 0, owner.identity, names))),
             destination: has_backend.then(|| endpoint(backend, backend_port)),
             protocol: event.protocol,
             details: FlowDetails::Socket(Box::new(SocketDetails {
                 point,
-                service: endpoint(address, port),
+                service: endpoint(address, port).called(event.protocol, names),
                 cookie: event.socket,
                 cgroup_id: event.cgroup,
             })),
@@ -308,6 +339,15 @@ impl FlowEndpoint {
     fn new(address: IpAddr, port: u16, identity: u32, names: &FlowNames) -> Self {
         let (name, labels) = (names.addresses.get(&address), names.labels.get(&identity));
         Self { address, port, identity, name: name.cloned(), labels: labels.cloned() }
+    }
+
+    /// Names the address that a client has called after the service, if it is a `NodePort`.
+    fn called(self, protocol: u8, names: &FlowNames) -> Self {
+        let is_node =
+            matches!(self.name.as_deref(), Some(AddressName::Node(_))) || self.identity == identity::HOST;
+        let service =
+            names.node_ports.get(&(self.port, protocol)).filter(|_| is_node || self.address.is_loopback());
+        Self { name: service.cloned().or(self.name), ..self }
     }
 
     /// Returns the labels of the pod, or the label of a reserved identity.
@@ -391,6 +431,22 @@ pub(super) mod tests {
             flags,
             ..Event::default()
         }
+    }
+
+    #[test]
+    fn a_refused_call_of_a_node_port_names_the_service() {
+        let service = Arc::new(AddressName::Service(NamespacedName::new("shop", "web").unwrap()));
+        let names =
+            FlowNames { node_ports: [((30_080, TCP), Arc::clone(&service))].into(), ..FlowNames::default() };
+        let named = |reason: Reason, destination_identity| {
+            let destination_port = 30_080u16.to_be_bytes();
+            let event =
+                Event { destination_port, destination_identity, ..event(EventKind::Drop, reason.0, 0) };
+            Flow::of_packet(&event, &names, EventClock::now()).unwrap().destination.unwrap().name
+        };
+        assert_eq!(named(Reason::NO_SERVICE_BACKEND, identity::HOST), Some(service));
+        assert_eq!(named(Reason::NO_SERVICE_BACKEND, identity::WORLD), None, "the same port of another host");
+        assert_eq!(named(Reason::POLICY_DENIED, identity::HOST), None);
     }
 
     #[test]

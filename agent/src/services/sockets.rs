@@ -135,19 +135,23 @@ fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
                 .inspect_err(|error| debug!(?path, error = chain(error), "network namespace not entered"))
                 .ok()
         });
-        own.ok().into_iter().chain(others).collect::<Vec<_>>()
+        // The datapath moves the UDP sockets of pods to another backend.
+        let own = own.ok().map(|own| (own, &[TCP, UDP][..]));
+        own.into_iter().chain(others.map(|pod| (pod, &[TCP][..]))).collect::<Vec<_>>()
     };
     // A separate thread, because it cannot return to the node's namespace.
     let diagnoses = thread::scope(|scope| scope.spawn(open_all).join().unwrap_or_default());
-    let namespaces = diagnoses.into_iter().filter_map(|diagnosis| match diagnosis.connected_sockets() {
-        Ok(sockets) => {
-            let translated = |socket| TranslatedSocket::new(socket, connected);
-            let sockets = sockets.into_iter().filter_map(translated).collect();
-            Some(Namespace { diagnosis, sockets })
-        }
-        Err(error) => {
-            warn!(error = chain(&error), "sockets not listed");
-            None
+    let namespaces = diagnoses.into_iter().filter_map(|(diagnosis, protocols)| {
+        match diagnosis.connected_sockets(protocols) {
+            Ok(sockets) => {
+                let translated = |socket| TranslatedSocket::new(socket, connected);
+                let sockets = sockets.into_iter().filter_map(translated).collect();
+                Some(Namespace { diagnosis, sockets })
+            }
+            Err(error) => {
+                warn!(error = chain(&error), "sockets not listed");
+                None
+            }
         }
     });
     namespaces.collect()

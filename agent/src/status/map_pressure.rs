@@ -17,7 +17,7 @@ const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// Ratio of the pause to the CPU time of the last count, which grows with the number of entries.
 const PAUSE_RATIO: u32 = 200;
 
-/// Usage of the LRU maps, which the programs write. When they are full, they evict entries that are in use.
+/// Usage of the maps that the programs write.
 pub(crate) struct MapPressure {
     lru_maps: Arc<LruMaps>,
     sizes: MapSizes,
@@ -73,18 +73,21 @@ impl MapPressure {
     }
 
     fn set_usage(&mut self, in_use: &[InUse], unwritten: &Unwritten) {
-        let usage = in_use.iter().map(|InUse { map, entries, size }| MapUsage {
+        let usage = in_use.iter().map(|InUse { map, entries, size, evicts }| MapUsage {
             name: self.sizes.of(*map).0.to_owned(),
             entries: *entries,
             size: *size,
-            evicts: true,
+            evicts: *evicts,
         });
         self.usage = usage.collect();
         let unwritten = since(&self.unwritten_before, unwritten, &self.sizes);
         for (map, count) in &unwritten {
             let entries = count - self.unwritten.get(map).copied().unwrap_or_default();
             if entries > 0 {
-                warn!(map, entries, "BPF map is full, entries were not written: raise its --map-size");
+                warn!(
+                    map,
+                    entries, "BPF map is full, entries in use were refused or evicted: raise its --map-size"
+                );
             }
         }
         self.unwritten = unwritten;

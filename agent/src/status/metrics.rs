@@ -164,7 +164,7 @@ fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt:
     let rejected = maps().map(|(labels, map)| {
         (labels, ConstCounter::new(report.unwritten.get(&map.name).copied().unwrap_or_default()))
     });
-    let help = "Entries that did not fit into a full BPF map";
+    let help = "Entries that a full BPF map refused, and established connections that it evicted";
     encode_samples(encoder, "landbridge_agent_map_rejected_entries", help, None, rejected)
 }
 

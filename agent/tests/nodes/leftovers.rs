@@ -117,19 +117,16 @@ fn a_foreign_route_stays_and_the_agent_restores_its_route_and_forwarding() {
 }
 
 #[test]
-fn an_agent_without_its_overlay_interface_ends_and_a_restart_creates_it() {
+fn an_agent_creates_its_deleted_overlay_interface_again() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
         return;
     }
     let world = World::start("left-overlay");
-    let (mut one, two) = (world.start_agent("a1"), world.start_agent("a2"));
+    let (one, two) = (world.start_agent("a1"), world.start_agent("a2"));
     let (_near, far) = (world.add_pod(&one, "a1p1"), world.add_pod(&two, "a2p1"));
     ip(&one, &["link", "del", "lb_vxlan"]);
-    let ended = one.process.wait(DEADLINE).unwrap();
-    assert_eq!(ended.code(), Some(1));
+    one.until_set_up_again(1);
     assert!(one.process.log().contains("lb_vxlan is gone"), "{}", one.process.log());
-    one.process.restart().unwrap();
-    one.until_ready();
     let pod = world.host("a1p1");
     wait_until("pods to reach each other again", || pod.reaches(far.into()).unwrap());
 }

@@ -106,9 +106,7 @@ fn a_node_takes_a_new_pod_cidr_when_its_last_pod_is_gone() {
     assert!(agent.process.log().contains("drain the node"));
     assert_eq!(refused["code"], 11, "{refused}");
     agent.cni(&world, "DEL", "a1p1").unwrap();
-    assert_eq!(agent.process.wait(crate::world::DEADLINE).unwrap().code(), Some(1));
-    agent.process.restart().unwrap();
-    agent.until_ready();
+    agent.until_set_up_again(1);
     assert_eq!(world.add_pod(&agent, "a1p1"), v4("10.1.7.3"));
 }
 
@@ -118,7 +116,7 @@ fn a_path_that_forwards_only_smaller_packets_is_reported() {
         return;
     }
     let world = World::start("path-mtu");
-    let (_one, mut two) = (world.start_agent("a1"), world.start_agent("a2"));
+    let (_one, two) = (world.start_agent("a1"), world.start_agent("a2"));
     let limit = || {
         let report = crate::mesh::report(&world, "a1")?;
         report.paths.values().next()?.values().next().map(|path| path.mtu)
@@ -129,11 +127,7 @@ fn a_path_that_forwards_only_smaller_packets_is_reported() {
     let found = wait_until("the limit to be found", || limit().filter(|mtu| *mtu > 0));
     // An Ethernet interface accepts 4 bytes more, for a VLAN.
     assert!((1340..=1354).contains(&found), "{found}");
-    assert_eq!(
-        two.process.wait(crate::world::DEADLINE).unwrap().code(),
-        Some(1),
-        "it starts anew with this MTU"
-    );
+    two.until_set_up_again(1);
     sh(&two.node, "ip link set eth0 mtu 1500");
     wait_until("its end to be noticed", || limit() == Some(0));
 }

@@ -219,17 +219,14 @@ fn sockets_are_terminated_with_their_backends() {
 
     // A terminating backend keeps its TCP connections, but gets no more UDP packets.
     publish(&world, &[(far, "a2", false), (near, "a1", true)]);
-    for client in [&mut udp, &mut udp_of_node] {
-        assert_eq!(client.next_result(), "ConnectionAborted");
-    }
-    let mut next = Client::start(&client, "udp");
-    assert_eq!(next.next_result(), "near");
+    assert_eq!(udp.next_result(), "near");
+    assert_eq!(udp_of_node.next_result(), "ConnectionAborted");
     assert!(tcp.is_running());
 
     // A backend on a lost node loses its TCP connections, too.
     world.lab.link("a2").unwrap().cut(Direction::Outbound).unwrap();
     assert_eq!(tcp.next_result(), "ConnectionAborted");
-    assert!(next.is_running());
+    assert!(udp.is_running());
 }
 
 #[test]

@@ -41,15 +41,13 @@ fn all_uplinks_masquerade_pods_and_offer_services() {
     }
     let world = World::start("two-uplinks");
     let (node, wan) = (world.host("a1"), world.host("wan"));
-    let mut agent = world.start_agent("a1");
+    let agent = world.start_agent("a1");
     let pod = world.add_pod(&agent, "a1p1");
     serve(&world.host("a1p1"), pod, "near");
     publish_service(&world, pod);
 
     add_interface(&node, &wan);
-    assert_eq!(agent.process.wait(crate::world::DEADLINE).unwrap().code(), Some(1), "it starts anew");
-    agent.process.restart().unwrap();
-    agent.until_ready();
+    agent.until_set_up_again(1);
     // As kube-proxy does. The stack never sees these packets.
     sh(&node, "iptables-nft -P FORWARD DROP");
     let first = node.addresses().unwrap()[0];
@@ -65,19 +63,17 @@ fn all_uplinks_masquerade_pods_and_offer_services() {
 
     // A reset of the driver creates the interface again, and a new lease changes its address.
     let leased = IpAddr::from(v4("192.0.2.2"));
-    let mut until_used = |own: IpAddr| {
-        assert_eq!(agent.process.wait(crate::world::DEADLINE).unwrap().code(), Some(1));
-        agent.process.restart().unwrap();
-        agent.until_ready();
+    let until_used = |own: IpAddr, changes: usize| {
+        agent.until_set_up_again(changes);
         let pod = world.host("a1p1");
         wait_until("a connection", || source_seen(&pod, &wan, v4(SECOND_OUTSIDE).into()) == Some(own));
         wait_until("a response", || answers(&wan, own));
     };
     sh(&node, &format!("ip route replace default via {OUTSIDE}; ip link delete eth1"));
     add_interface(&node, &wan);
-    until_used(v4(SECOND).into());
+    until_used(v4(SECOND).into(), 2);
     sh(&node, &format!("ip address delete {SECOND}/24 dev eth1; ip address add {leased}/24 dev eth1"));
-    until_used(leased);
+    until_used(leased, 3);
 }
 
 #[test]

@@ -276,6 +276,13 @@ impl Agent {
         });
     }
 
+    /// Waits until the same process has set up its node again, `count` times since its start.
+    pub(crate) fn until_set_up_again(&self, count: usize) {
+        let logged = || self.process.log().matches("setting up the node again").count();
+        wait_until("the agent to notice the change", || logged() >= count);
+        self.until_ready();
+    }
+
     fn config(&self, more: &str) -> String {
         let (socket, (version, name)) = (self.socket.display(), self.network);
         format!(

@@ -72,11 +72,8 @@ impl Connections {
 impl Entries<ConnectionKey, ConnectionEntry> for Connections {
     fn upsert(&mut self, key: &ConnectionKey, entry: &ConnectionEntry) -> Result<(), MapError> {
         let (group, fingerprint) = self.place(key);
-        if insert(&group, find_fingerprint(&group, fingerprint), key, fingerprint, entry, now()) {
-            Ok(())
-        } else {
-            Err(MapError::Full { map: CONNECTIONS, size: self.slots.len() })
-        }
+        let before = insert(&group, find_fingerprint(&group, fingerprint), key, fingerprint, entry, now());
+        before.map(drop).ok_or(MapError::Full { map: CONNECTIONS, size: self.slots.len() })
     }
 
     fn remove(&mut self, key: &ConnectionKey) -> Result<bool, MapError> {

@@ -27,6 +27,8 @@ use crate::upgrade::{self, MAPS};
 const CONFIG: &str = "CONFIG";
 const IPCACHE_LEN: &str = "IPCACHE_LEN";
 const CONNECTION_GROUPS: &str = "CONNECTION_GROUPS";
+const MASQUERADE_SLOTS: &str = "MASQUERADE_SLOTS";
+const FLOW_SLOTS: &str = "FLOW_SLOTS";
 // Directories with pinned links.
 const OVERLAY: &str = "overlay";
 const UPLINK: &str = "uplink";
@@ -505,11 +507,14 @@ pub(crate) fn load(
 ) -> Result<Ebpf, DatapathError> {
     let config = [config];
     let (ipcache_lines, connection_groups) = (sizes.ipcache_lines(), sizes.connection_groups());
+    let [masquerade_slots, flow_slots] = [sizes.masquerade, sizes.service_flows].map(map_specs::owner_slots);
     let mut loader = EbpfLoader::new();
     loader
         .override_global(CONFIG, &config[..], true)
         .override_global(IPCACHE_LEN, &ipcache_lines, true)
-        .override_global(CONNECTION_GROUPS, &connection_groups, true);
+        .override_global(CONNECTION_GROUPS, &connection_groups, true)
+        .override_global(MASQUERADE_SLOTS, &masquerade_slots, true)
+        .override_global(FLOW_SLOTS, &flow_slots, true);
     let object = build.prepare(&mut loader);
     for (name, spec) in map_specs::all(sizes) {
         if spec.max_entries > 0 {

@@ -54,7 +54,8 @@ pub enum DatapathEvent {
 }
 
 const SOCKET_EVENT: usize = size_of::<SocketEvent>();
-const _: () = assert!(SOCKET_EVENT != size_of::<Event>());
+const PACKET_EVENT: usize = size_of::<Event>();
+const _: () = assert!(SOCKET_EVENT != PACKET_EVENT);
 
 /// Converts a record of the ring buffer; `None` if it is too short.
 fn of_bytes<T: Pod>(record: &[u8]) -> Option<T> {
@@ -91,11 +92,15 @@ impl Events {
 
     /// Takes the oldest event out of the ring buffer.
     pub fn read(&mut self) -> Option<DatapathEvent> {
-        let record = self.ring.next()?;
-        Some(match record.len() {
-            SOCKET_EVENT => DatapathEvent::Socket(of_bytes(&record)?),
-            _ => DatapathEvent::Packet(of_bytes(&record)?),
-        })
+        loop {
+            let record = self.ring.next()?;
+            match record.len() {
+                SOCKET_EVENT => return of_bytes(&record).map(DatapathEvent::Socket),
+                PACKET_EVENT => return of_bytes(&record).map(DatapathEvent::Packet),
+                // The programs of another version have written it.
+                _ => {}
+            }
+        }
     }
 
     /// Waits until the ring buffer fills up, at most `timeout`. Returns whether it did.

@@ -46,18 +46,20 @@ pub struct MapSizes {
     pub connections: u32,
     /// Fragmented datagrams in transit. A full map evicts the oldest. About 110 bytes each.
     pub fragments: u32,
-    /// Masqueraded connections, with two entries each. A full map evicts the least recently used. About 120
-    /// bytes each.
+    /// Masqueraded connections, with two entries each. About 140 bytes each.
+    ///
+    /// An eighth stays free. Closed connections make room for new ones; established ones never do.
     pub masquerade: u32,
-    /// Connections to services that no socket program translated, with two entries each, including those of
-    /// external clients. A full map evicts the least recently used. About 120 bytes each.
+    /// Connections to services that no socket program translated, including those of external clients. Otherwise like
+    /// `masquerade`.
     pub service_flows: u32,
     /// Connected sockets that find their entry of the `CONNECTED` map in use. About 110 bytes each.
     ///
     /// A full map evicts the least recently used. `getpeername` then shows such a socket the backend, not the
     /// service.
     pub sockets: u32,
-    /// Backends of unconnected UDP sockets. A full map evicts the least recently used. About 120 bytes each.
+    /// Backends of open, unconnected UDP sockets, with two entries each. A full map evicts the least recently used. About
+    /// 120 bytes each.
     pub udp_peers: u32,
     /// Size of the event ring buffer in bytes: a power of two, at least one page. An event has 72 bytes.
     pub events: u32,

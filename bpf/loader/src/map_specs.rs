@@ -24,7 +24,7 @@ use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Backend, CONNECTED_LEN, CachedFlow, CidrKey, ConnectedSocket,
     Connection, ConnectionGroup, Endpoint, EventBudget, EventControl, FAULT_TARGETS_LEN, FAULTS_LEN, Fault,
     FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN,
-    METRICS_LEN, MasqueradeEntry, MasqueradeKey, NodeEntry, PolicyEntry, PolicyKey, ServiceEntry,
+    METRICS_LEN, MasqueradeEntry, MasqueradeKey, NodeEntry, Owner, PolicyEntry, PolicyKey, ServiceEntry,
     ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TrafficCount,
     UNWRITTEN_LEN, UdpPeerKey,
 };
@@ -57,6 +57,8 @@ pub(crate) const GENERATION: &str = "GENERATION";
 pub(crate) const FRAGMENTS: &str = "FRAGMENTS";
 pub(crate) const MASQUERADE: &str = "MASQUERADE";
 pub(crate) const SERVICE_FLOWS: &str = "SERVICE_FLOWS";
+const MASQUERADE_OWNERS: &str = "MASQUERADE_OWNERS";
+const FLOW_OWNERS: &str = "FLOW_OWNERS";
 const UDP_PEERS: &str = "UDP_PEERS";
 pub(crate) const SOCKET_SERVICE: &str = "SOCKET_SERVICE";
 pub(crate) const FAULTS: &str = "FAULTS";
@@ -108,8 +110,17 @@ fn cpus() -> u32 {
     aya::util::nr_cpus().ok().and_then(|cpus| u32::try_from(cpus).ok()).unwrap_or(1)
 }
 
+/// Number of connections that a map of translations with `size` entries may have.
+///
+/// Each has two entries. The rest stays free, because an LRU map evicts before it is full: each CPU takes 128 free entries
+/// at a time (`LOCAL_FREE_TARGET` in `kernel/bpf/bpf_lru_list.c`).
+pub(crate) fn owner_slots(size: u32) -> u32 {
+    let free = (size / 8).max(128 * (cpus() + 1)).min(size / 2);
+    (size - free) / 2
+}
+
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 30] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 32] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (IPCACHE, MapSpec::new::<u32, IpcacheLine>(Array, sizes.ipcache_lines())),
@@ -132,6 +143,9 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 30] {
         (FRAGMENTS, MapSpec::new::<FragmentKey, FragmentPorts>(LruHash, sizes.fragments)),
         (MASQUERADE, MapSpec::new::<MasqueradeKey, MasqueradeEntry>(LruHash, sizes.masquerade)),
         (SERVICE_FLOWS, MapSpec::new::<ServiceFlowKey, ServiceFlow>(LruHash, sizes.service_flows)),
+        // One entry more, for a counter.
+        (MASQUERADE_OWNERS, MapSpec::new::<u32, Owner>(Array, owner_slots(sizes.masquerade) + 1)),
+        (FLOW_OWNERS, MapSpec::new::<u32, Owner>(Array, owner_slots(sizes.service_flows) + 1)),
         (UDP_PEERS, MapSpec::new::<UdpPeerKey, SocketTranslation>(LruHash, sizes.udp_peers)),
         (SOCKET_SERVICE, MapSpec::new::<u64, SocketTranslation>(LruHash, sizes.sockets)),
         (CONNECTED, MapSpec::new::<u32, ConnectedSocket>(Array, CONNECTED_LEN)),
@@ -150,11 +164,13 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 30] {
 ///
 /// With each map comes the first [`SCHEMA`](landbridge_bpf_maps::SCHEMA) in which its entries have their
 /// present meaning.
-const KEPT_ON_UPGRADE: [(&str, u32); 9] = [
+const KEPT_ON_UPGRADE: [(&str, u32); 11] = [
     (CONNECTION_STATES, 9),
     (CONNECTIONS, 9),
     (MASQUERADE, 3),
     (SERVICE_FLOWS, 5),
+    (MASQUERADE_OWNERS, 10),
+    (FLOW_OWNERS, 10),
     (UDP_PEERS, 1),
     (SOCKET_SERVICE, 4),
     (CONNECTED, 7),

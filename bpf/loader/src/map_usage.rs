@@ -1,6 +1,6 @@
 //! Measures how full the maps are that evict old entries.
 //!
-//! These maps never report an error: when entries in use fill them, they evict entries in use.
+//! When entries in use fill them, they evict entries in use, or refuse new connections.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::connections::Connections;
 use crate::datapath_maps::take;
 use crate::error::{DatapathError, MapError};
 use crate::map_sizes::MapSizes;
-use crate::map_specs::{CONNECTION_STATES, CONNECTIONS, UNWRITTEN};
+use crate::map_specs::{CONNECTION_STATES, CONNECTIONS, UNWRITTEN, owner_slots};
 use crate::sockets::SocketMap;
 
 /// Counts the entries in use, and the entries that found no room.
@@ -34,6 +34,8 @@ pub struct InUse {
     pub entries: u32,
     /// Maximum number of entries.
     pub size: u32,
+    /// Whether the full map evicts entries in use. Otherwise it refuses new ones.
+    pub evicts: bool,
 }
 
 impl MapUsage {
@@ -57,7 +59,7 @@ impl MapUsage {
         })
     }
 
-    /// Counts the entries in use. All other entries have expired and are evicted first.
+    /// Counts the entries in use. All other entries are closed or have expired, and are evicted first.
     ///
     /// It reads the whole connection table, which takes longer the more connections there are. It derives the
     /// usage of `MASQUERADE` and `SERVICE_FLOWS` from the connections, because their entries live as long.
@@ -69,7 +71,7 @@ impl MapUsage {
         let now = now();
         let [mut connections, mut to_services, mut masqueraded, mut local_backends] = [0u32; 4];
         let count = |key: ConnectionKey, entry: ConnectionEntry| {
-            if !is_alive(&entry, now) {
+            if !is_alive(&entry, now) || entry.flags & ConnectionEntry::CLOSED == ConnectionEntry::CLOSED {
                 return;
             }
             connections += 1;
@@ -96,11 +98,14 @@ impl MapUsage {
             (LruMap::Masquerade, 2 * masqueraded.saturating_sub(local_backends)),
             (LruMap::Sockets, self.sockets.count()?),
         ]
-        .map(|(map, entries)| InUse { map, entries, size: self.sizes.of(map).1 }))
+        .map(|(map, entries)| {
+            let (_, size) = self.sizes.of(map);
+            let evicts = matches!(map, LruMap::Connections | LruMap::Sockets);
+            InUse { map, entries, size: if evicts { size } else { 2 * owner_slots(size) }, evicts }
+        }))
     }
 
-    /// Number of entries that could not be written since the maps were created, because no old entry could be
-    /// evicted.
+    /// Number of entries that found no room since the maps were created: new ones, and evicted established connections.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.

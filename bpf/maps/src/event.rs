@@ -50,7 +50,7 @@ impl Event {
     pub const AUDITED: u8 = 16;
 }
 
-/// An event about a socket that calls a service. Record of the `EVENTS` map.
+/// An event about a socket that calls a service, or about a packet that does. Record of the `EVENTS` map.
 ///
 /// Readers distinguish it from an [`Event`] by its length.
 #[repr(C)]
@@ -58,7 +58,7 @@ impl Event {
 pub struct SocketEvent {
     /// Nanoseconds of the kernel's monotonic clock.
     pub time: u64,
-    /// Cookie of the socket.
+    /// Cookie of the socket. This and the next two are 0 for a packet.
     pub socket: u64,
     /// Cookie of the socket's network namespace.
     pub namespace: u64,
@@ -70,8 +70,10 @@ pub struct SocketEvent {
     pub point: u8,
     /// IP protocol number.
     pub protocol: u8,
-    /// 0.
-    pub reserved: [u8; 2],
+    /// Source port of a packet in network byte order; 0 for a socket.
+    pub client_port: [u8; 2],
+    /// Source of a packet; `::` for a socket.
+    pub client: Address,
 }
 
 /// The kind of an event, with the numbers of Cilium's monitor (`pkg/monitor/api/types.go`).
@@ -84,7 +86,7 @@ pub enum EventKind {
     Trace = 4,
     /// A policy allowed or denied a new connection.
     PolicyVerdict = 5,
-    /// A socket called a service and got a new backend, or asked for the address of its peer.
+    /// A socket or a packet called a service and got a new backend, or a socket asked for the address of its peer.
     ///
     /// With [`EventControl::ARRIVALS`] also for each message that the socket receives from a backend.
     Socket = 7,

@@ -28,6 +28,9 @@ pub mod identity {
     pub const FIRST_LOCAL: u32 = 1 << 24;
     /// The first identity in `IP_BLOCKS`. Each CIDR has one there, for rules that apply to pods and nodes.
     pub const FIRST_BLOCK: u32 = 2 << 24;
+    /// With the ID of a cluster added, it stands in rules for its pods whose identity is not
+    /// [known](crate::PolicyKey::known).
+    pub const FIRST_UNKNOWN_POD: u32 = 3 << 24;
 }
 
 /// Index in the `NODES` array; 0 stands for no node.

@@ -45,6 +45,7 @@ mod lru_map;
 mod masquerade;
 mod metrics;
 mod node_config;
+mod owner;
 mod policy;
 mod reason;
 mod service;
@@ -69,6 +70,7 @@ pub use lru_map::{LruMap, UNWRITTEN_LEN};
 pub use masquerade::{MASQUERADE_PORTS, MasqueradeEntry, MasqueradeKey};
 pub use metrics::{Direction, METRICS_LEN, TrafficCount, metrics_index};
 pub use node_config::{MAX_UPLINKS, NodeConfig, Uplink};
+pub use owner::Owner;
 pub use policy::{KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict};
 pub use reason::Reason;
 pub use service::{
@@ -125,6 +127,7 @@ map_element! {
     MasqueradeKey => 40,
     NodeConfig => 248,
     NodeEntry => 20,
+    Owner => 48,
     PolicyEntry => 4,
     PolicyKey => 16,
     ServiceEntry => 32,
@@ -132,7 +135,7 @@ map_element! {
     ServiceFlowKey => 40,
     ServiceKey => 20,
     SlotGroup => 64,
-    SocketEvent => 72,
+    SocketEvent => 88,
     SocketTranslation => 36,
     SourceKey => 24,
     TrafficCount => 16,

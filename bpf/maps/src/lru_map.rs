@@ -1,11 +1,12 @@
 //! Maps that evict old entries when they are full.
 
-/// A map that the programs write and that evicts its least recently used entries.
+/// A map that the programs write and that evicts entries when it is full.
 ///
-/// All are `BPF_MAP_TYPE_LRU_HASH`, except `CONNECTIONS`, which evicts by its own rules.
+/// All but `CONNECTIONS` are a `BPF_MAP_TYPE_LRU_HASH`. `MASQUERADE` and `SERVICE_FLOWS` never get full, because each
+/// new translation deletes an old one, see [`Owner`](crate::Owner).
 ///
 /// The number is the index in the `UNWRITTEN` map, a `BPF_MAP_TYPE_PERCPU_ARRAY`. It counts entries that
-/// could not be written, because no old entry could be evicted.
+/// found no room, and established connections that were evicted.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LruMap {

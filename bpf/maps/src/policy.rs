@@ -56,6 +56,16 @@ pub struct PolicyKey {
 impl PolicyKey {
     /// The [`port_prefix_len`](Self::port_prefix_len) of a single port.
     pub const ONE_PORT: u8 = 16;
+
+    /// The key that says that the rules were computed with the labels of this identity. It belongs to no rule set.
+    ///
+    /// The map has such keys only for the clusters of [`identity::FIRST_UNKNOWN_POD`] in a rule.
+    #[inline]
+    #[must_use]
+    pub const fn known(identity: u32) -> Self {
+        let (set, kind) = (PolicySet::NOT_ENFORCED, PeerKind::Identity as u8);
+        Self { set, peer: identity, port: [0; 2], protocol: 0, kind, port_prefix_len: 0, reserved: [0; 3] }
+    }
 }
 
 /// A set of key forms: a bit for each combination of [`PeerKind`] with one port, one protocol or all
@@ -71,6 +81,8 @@ impl KeyForms {
     pub const ALL: Self = Self(u16::MAX);
     /// Part of the form of keys with an identity of `IP_BLOCKS`, so that other sets need no lookup there.
     pub const BLOCKS: Self = Self(1 << 15);
+    /// Likewise for keys with [`identity::FIRST_UNKNOWN_POD`].
+    pub const UNKNOWN_PODS: Self = Self(1 << 14);
     /// Number of forms for each [`PeerKind`].
     const PER_PEER: u8 = 3;
 
@@ -84,8 +96,12 @@ impl KeyForms {
             (_, PolicyKey::ONE_PORT) => Self::of_port(key.kind),
             _ => Self(0),
         };
-        let is_block = key.kind == PeerKind::Identity as u8 && key.peer >= identity::FIRST_BLOCK;
-        if is_block { Self(form.0 | Self::BLOCKS.0) } else { form }
+        match key.peer {
+            _ if key.kind != PeerKind::Identity as u8 => form,
+            identity::FIRST_UNKNOWN_POD.. => Self(form.0 | Self::UNKNOWN_PODS.0),
+            identity::FIRST_BLOCK.. => Self(form.0 | Self::BLOCKS.0),
+            _ => form,
+        }
     }
 
     /// The form of keys with this [`PeerKind`] and one port.

@@ -43,7 +43,9 @@ reasons! {
     FRAGMENTATION_NEEDED = 136, "Fragmentation needed";
     /// The protocol is not TCP, UDP, SCTP or ICMP, so replies could not be recognised.
     UNKNOWN_TRANSPORT = 137, "CT: Unknown L4 protocol";
-    /// The client already has a connection from this port to every backend that was tried.
+    /// The pod could not tell this connection from another one of the client, which it reached through a service.
+    ///
+    /// It happens if a client elsewhere calls a `NodePort` and then the pod's own address, from the same port.
     CONNECTION_CONFLICT = 138, "CT: Can't create entry from packet";
     /// Neither IPv4 nor IPv6 nor ARP.
     UNSUPPORTED_PROTOCOL = 139, "Unsupported L3 protocol";

@@ -320,6 +320,8 @@ impl ConnectedSocket {
 }
 
 /// An unconnected UDP socket and a backend. Key of the `UDP_PEERS` map, a `BPF_MAP_TYPE_LRU_HASH`.
+///
+/// The map also has the socket's [sessions](UdpPeerKey::session), with the same values.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UdpPeerKey {
@@ -328,8 +330,29 @@ pub struct UdpPeerKey {
     pub address: Address,
     /// Port of the backend in network byte order.
     pub port: [u8; 2],
+    /// 0 in the key of a backend.
+    pub session: u16,
     /// 0.
-    pub reserved: [u8; 6],
+    pub reserved: [u8; 4],
+}
+
+impl UdpPeerKey {
+    /// A socket keeps its backends for so many services. For further ones, only while their backends stay the same.
+    pub const SESSIONS: u16 = 16;
+
+    /// The key for replies of a backend.
+    #[inline]
+    #[must_use]
+    pub const fn backend(socket_cookie: u64, address: Address, port: [u8; 2]) -> Self {
+        Self { socket_cookie, address, port, session: 0, reserved: [0; 4] }
+    }
+
+    /// The key for one of the services that a socket has called, numbered from 1 to [`UdpPeerKey::SESSIONS`].
+    #[inline]
+    #[must_use]
+    pub const fn session(socket_cookie: u64, session: u16) -> Self {
+        Self { socket_cookie, address: Address([0; 16]), port: [0; 2], session, reserved: [0; 4] }
+    }
 }
 
 #[cfg(test)]

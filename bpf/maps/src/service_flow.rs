@@ -42,8 +42,21 @@ pub struct ServiceFlow {
     pub address: Address,
     /// Network byte order.
     pub port: [u8; 2],
-    /// 0.
-    pub reserved: [u8; 2],
+    /// The port that replaces [`ServiceFlowKey::client_port`], or [`ServiceFlow::SAME_PORT`]: the one that the backend sees in
+    /// the entry for requests, the client's own in the entry for replies.
+    pub client_port: [u8; 2],
     /// Position of the backend among the service's backends when it was selected.
     pub position: u32,
+}
+
+impl ServiceFlow {
+    /// The backend sees the client's own port.
+    pub const SAME_PORT: [u8; 2] = [0; 2];
+
+    /// The port of the client after the translation, if it is `before` now.
+    #[inline]
+    #[must_use]
+    pub const fn client_port_or(&self, before: [u8; 2]) -> [u8; 2] {
+        if u16::from_ne_bytes(self.client_port) == 0 { before } else { self.client_port }
+    }
 }

@@ -183,3 +183,9 @@ pub fn is_of_this_node(address: &Address) -> bool {
         *address == address!(router6) || *address == address!(health6)
     }
 }
+
+/// Whether other nodes probe this node at an address.
+#[inline(always)]
+pub fn is_health_address(address: &Address) -> bool {
+    *address == if address.is_ipv4() { address!(health) } else { address!(health6) }
+}

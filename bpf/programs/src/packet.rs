@@ -6,6 +6,7 @@ pub mod frame;
 pub mod icmp_error;
 pub mod ndp;
 pub mod policy;
+pub mod probes;
 pub mod rewrite;
 pub mod routing;
 pub mod tail_calls;

@@ -1,6 +1,7 @@
 //! The maps of services, and the selection of a backend for a connection.
 
 pub mod nat;
+pub mod sockets;
 
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
@@ -10,11 +11,11 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, LruMap, MAGLEV_LEN, ServiceEntry,
-    ServiceFlow, ServiceKey, SlotGroup, Source, identity,
+    ServiceFlow, ServiceKey, SlotGroup, SocketTranslation, Source, identity,
 };
 use landbridge_bpf_verdict::{
     selection::{Request, Services, client_key, select, slot_of},
-    service_nat::search_step,
+    service_nat::{has_backend_anywhere, is_in_row, search_step},
 };
 
 use crate::state::metrics::is_written;
@@ -64,6 +65,30 @@ impl Services for Maps {
     fn search_step(&self, service: &ServiceEntry, wanted: &ServiceFlow, index: u32, step: u32) -> u32 {
         search_step_global(service, wanted, index, step) as u32
     }
+
+    #[inline(always)]
+    fn is_in_row(&self, service: &ServiceEntry, wanted: &ServiceFlow, first: u32) -> bool {
+        is_in_row_global(service, wanted, first) != 0
+    }
+}
+
+/// See [`Services::is_in_row`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_in_row_global(service: *const ServiceEntry, wanted: *const ServiceFlow, first: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() }) else { return 0 };
+    u64::from(is_in_row(&Maps, service, wanted, first))
+}
+
+/// Whether a service has the backend of a socket.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn has_backend_of(service: *const ServiceEntry, socket: *const SocketTranslation) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(service), Some(socket)) = (unsafe { service.as_ref() }, unsafe { socket.as_ref() }) else { return 0 };
+    let wanted = ServiceFlow { address: socket.backend, port: socket.backend_port, ..ServiceFlow::default() };
+    u64::from(has_backend_anywhere(&Maps, service, &wanted))
 }
 
 /// See [`Services::search_step`].

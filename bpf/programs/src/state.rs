@@ -3,4 +3,6 @@
 pub mod connections;
 pub mod masquerade;
 pub mod metrics;
+pub mod owners;
+pub mod service_flows;
 pub mod tables;

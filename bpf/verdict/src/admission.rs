@@ -19,7 +19,7 @@
 //! - Later fragments are checked with the ports of the first one.
 //! - Connections belong to a pod, not to its address: a new pod with a reused address inherits none.
 //! - A connection to a service is marked at the client, so that replies get the service's address. For a
-//!   client outside of the mesh it is marked at the backend as well ([`Translated`](crate::Translated)).
+//!   client outside of the mesh it is marked at the backend as well ([`Translated`]).
 //! - In audit mode, packets that policy denies pass and are tracked like all others.
 //! - A pod is no router: it may send ICMP errors only about packets that it received itself.
 
@@ -28,7 +28,7 @@ use landbridge_bpf_maps::{ConnectionEntry, Direction, Endpoint, Reason, identity
 use crate::conntrack::{Connections, ConntrackStatus, closed_flags, is_syn, is_syn_ack, reply_flags};
 use crate::fragment::Fragments;
 use crate::identity::{Ipcache, is_allocated};
-use crate::packet::{Flow, tcp};
+use crate::packet::{Flow, Translated, protocol, tcp};
 use crate::policy::{Decision, PolicyQuery, Rules};
 use crate::stack::reloaded;
 
@@ -40,7 +40,8 @@ use crate::stack::reloaded;
 /// # Errors
 /// [`Reason::POLICY_DENIED`], [`Reason::POLICY_DENIED_BY_DENYLIST`], [`Reason::CONNECTION_NOT_TRACKED`],
 /// [`Reason::INVALID_CONNECTION`], [`Reason::FRAGMENT_NOT_FOUND`], or [`Reason::INVALID_PACKET`] for an ICMP
-/// error of a pod about a packet that it did not receive.
+/// error of a pod about a packet that it did not receive. With [`Reason::CONNECTION_CONFLICT`], a packet that the pod sends
+/// [needs an alias](crate::service_nat::needs_alias).
 #[inline(always)]
 pub fn admit<T: Rules + Ipcache + Connections + Fragments>(
     tables: &T,
@@ -125,15 +126,27 @@ fn check<T: Rules + Ipcache + Connections>(
         if is_syn_ack(flow) {
             return Err(Reason::INVALID_CONNECTION);
         }
-        if flow.tcp_flags & tcp::RST != 0 {
-            return Ok(ConntrackStatus::default());
-        }
+    }
+    if may_need_alias(reloaded(flow), direction) && tables.needs_alias(&connection, now) {
+        return Err(Reason::CONNECTION_CONFLICT);
+    }
+    if !is_syn(flow) && flow.tcp_flags & tcp::RST != 0 {
+        return Ok(ConntrackStatus::default());
     }
     if tables.create_connection(&connection, peer, flags, now) {
         Ok(ConntrackStatus::NEW.union(ConntrackStatus::UPDATED).union(audited))
     } else {
         Err(Reason::CONNECTION_NOT_TRACKED)
     }
+}
+
+/// Whether a packet must not replace the entry of a translated connection. Only the packets of a pod can get an alias. Of
+/// those to a pod, a SYN has to wait, and a datagram takes over the replies.
+#[inline(always)]
+fn may_need_alias(flow: &Flow, direction: Direction) -> bool {
+    let is_of_pod =
+        matches!(direction, Direction::Egress) && matches!(flow.protocol, protocol::TCP | protocol::UDP);
+    flow.translated == Translated::NOT && (is_of_pod || is_syn(flow))
 }
 
 /// [`ConnectionEntry::TRANSLATED`] if replies get the address of a service at this endpoint, otherwise 0.

@@ -14,7 +14,7 @@
 //! - A connection stays in its slot until it expires or is evicted. Its mutable state is one word, changed by
 //!   compare-and-swap: if two CPUs update it at once, neither update is lost.
 //! - A full group evicts the entry that would expire first: closed and unanswered connections before running
-//!   ones.
+//!   ones. The loss of an established connection is counted.
 //! - A fingerprint occurs once in a group. Of two connections with the same one (a chance of 1 in 2^28), the
 //!   later evicts the earlier.
 //! - If two CPUs create the same connection at once, it may take two slots. Lookups find the first; the other
@@ -24,7 +24,7 @@
 
 use landbridge_bpf_maps::{Address, CONNECTIONS_PER_GROUP, ConnectionEntry, ConnectionKey};
 
-use crate::conntrack::{Lifetimes, UpdatedEntry, coarse_time, update_entry};
+use crate::conntrack::{Lifetimes, UpdatedEntry, coarse_time, is_established, update_entry};
 use crate::hash::MULTIPLIERS;
 
 /// How many words the secret of the hash has.
@@ -214,7 +214,7 @@ pub fn update<G: Group>(
 
 /// Stores a connection in the slot with its fingerprint, or in the [slot to reuse](slot_to_reuse).
 ///
-/// Returns false if another CPU was faster, or all slots are being written.
+/// Returns the state that the slot had; `None` if another CPU was faster, or all slots are being written.
 #[inline(always)]
 pub fn insert<G: Group>(
     group: &G,
@@ -223,15 +223,23 @@ pub fn insert<G: Group>(
     fingerprint: u32,
     entry: &ConnectionEntry,
     now: u64,
-) -> bool {
+) -> Option<u64> {
     let slot = find_fingerprint.unwrap_or_else(|| group.slot_to_reuse(now));
     let state = group.state(slot);
     if state >= LOCKED || !group.compare_exchange(slot, state, LOCKED) {
-        return false;
+        return None;
     }
     group.write_key(slot, key, entry.peer);
     group.set_state(slot, pack_state(fingerprint, entry));
-    true
+    Some(state)
+}
+
+/// Whether a connection with this fingerprint has evicted an [established](is_established) one. `before` is the result of
+/// [`insert`].
+#[inline(always)]
+#[must_use]
+pub const fn has_evicted(before: u64, fingerprint: u32, now: u64) -> bool {
+    is_established(&unpack_state(before), now) && !has_fingerprint(before, fingerprint)
 }
 
 /// Returns the first slot that is free or expired at `now`, otherwise the one that expires first.

@@ -29,6 +29,9 @@ pub trait Connections {
     /// Inserts a [new entry](new_entry); false if the map has no room.
     fn create_connection(&self, key: &ConnectionKey, peer: u32, flags: u32, now: u64) -> bool;
 
+    /// See [`needs_alias`](crate::service_nat::needs_alias).
+    fn needs_alias(&self, key: &ConnectionKey, now: u64) -> bool;
+
     #[inline(always)]
     fn has_connection(&self, key: &ConnectionKey, now: u64) -> bool {
         self.connection_flags(key, now).is_some()
@@ -40,12 +43,12 @@ const SECOND: u64 = 1_000_000_000;
 const REFRESH_INTERVAL: u32 = coarse_seconds(1);
 /// Lifetimes after the last packet: Cilium's defaults.
 const LIFETIME_TCP: u32 = coarse_seconds(8_000);
-const LIFETIME_TCP_CLOSED: u32 = coarse_seconds(10);
+pub(crate) const LIFETIME_TCP_CLOSED: u32 = coarse_seconds(10);
 const LIFETIME_OTHER: u32 = coarse_seconds(60);
 /// Seven heartbeats, as in Linux (`nf_conntrack_sctp_timeout_established`).
 const LIFETIME_SCTP: u32 = coarse_seconds(210);
 /// As in Linux (`nf_conntrack_udp_timeout`).
-const LIFETIME_OPENING: u32 = coarse_seconds(30);
+pub(crate) const LIFETIME_OPENING: u32 = coarse_seconds(30);
 /// How long a connection that is not established surely keeps its masquerading port.
 const PORT_LIFETIME: u32 = coarse_seconds(2);
 
@@ -76,7 +79,7 @@ pub const fn to_nanoseconds(coarse_time: u32) -> u64 {
 }
 
 /// Seconds in the unit of [`coarse_time`], rounded up.
-const fn coarse_seconds(seconds: u64) -> u32 {
+pub(crate) const fn coarse_seconds(seconds: u64) -> u32 {
     coarse_time(seconds * SECOND) + 1
 }
 
@@ -229,6 +232,14 @@ pub const fn visible_flags(entry: &ConnectionEntry, now: u64) -> u32 {
 #[must_use]
 pub const fn is_alive(entry: &ConnectionEntry, now: u64) -> bool {
     coarse_time(now) <= entry.expires_at
+}
+
+/// Whether a connection is established and not about to expire, so that its loss would be noticed.
+#[inline(always)]
+#[must_use]
+pub const fn is_established(entry: &ConnectionEntry, now: u64) -> bool {
+    // A second more, because another CPU may have read the clock later.
+    entry.expires_at > coarse_time(now) + LIFETIME_OPENING + REFRESH_INTERVAL
 }
 
 /// A connection's entry after a packet.

@@ -11,8 +11,8 @@
 //! - The cache changes only the speed. An entry is a result of the slow path, and is valid only while the
 //!   maps behind it stay the same ([`GENERATION_LEN`](landbridge_bpf_maps::GENERATION_LEN)).
 //! - One exception, for up to a second: replies that have to get a service's address as their source may
-//!   still come from the backend's own address. That happens to a UDP port that talked to the backend
-//!   directly just before, and to a client whose backend opened a connection from the port that it serves.
+//!   still come from the backend's own address. That happens to an external client whose UDP port talked to the
+//!   node directly just before, and to a client whose backend opened a connection from the port that it serves.
 //! - Entries expire after a second at most, so that the slow path refreshes the connection's entry in time.
 //! - A UDP packet that changes its connection's entry is not cached, so that a single request and its reply do
 //!   not pay for the cache. With TCP, more packets follow.

@@ -7,7 +7,8 @@
 //!                                  ├─► service_nat         to a service: which backend? ─► selection, maglev
 //!                                  ├─► admission::admit    may it pass? ─► conntrack, policy, fragment
 //!                                  ├─► masquerade          to the outside and back: which port of the node?
-//!                                  ├─► fault                 between nodes: does a drill lose it?
+//!                                  ├─► owners              a new translation: which old one makes room?
+//!                                  ├─► fault               between nodes: does a drill lose it?
 //!                                  ├─► icmp_error          too big, or TTL exceeded
 //!                                  └─► ndp                 neighbour discovery of a pod
 //! ```
@@ -37,6 +38,7 @@ pub mod ipcache;
 pub mod maglev;
 pub mod masquerade;
 pub mod ndp;
+pub mod owners;
 pub mod packet;
 pub mod policy;
 pub mod selection;

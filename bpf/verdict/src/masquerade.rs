@@ -15,6 +15,7 @@
 //! - A port is reused only after its connection has ended. If ports run short, a new connection may also take
 //!   the port of one that is [replaceable](REPLACEABLE): half-open or closed. So a flood of half-open
 //!   connections takes no port for long.
+//! - The entries of a connection stay until another one needs the room, see [`owners`](crate::owners).
 //! - Replies to a client that connected to the pod's own address keep that address.
 
 use landbridge_bpf_maps::{Address, ConnectionKey, Direction, MasqueradeEntry, MasqueradeKey, Reason};
@@ -30,6 +31,8 @@ pub trait MasqueradeMappings {
     fn claim_mapping(&self, key: &MasqueradeKey, entry: &MasqueradeEntry) -> bool;
     /// Inserts or replaces an entry; false if the map is full.
     fn replace_mapping(&self, key: &MasqueradeKey, entry: &MasqueradeEntry) -> bool;
+
+    fn remove_mapping(&self, key: &MasqueradeKey);
 
     /// Calls [`take_port`] with this map.
     #[inline(always)]
@@ -192,6 +195,29 @@ pub fn store_mapping<T: MasqueradeMappings + ?Sized>(
     source: &MasqueradeEntry,
 ) -> bool {
     tables.replace_mapping(&key_of(flow), source)
+}
+
+/// Deletes the entries of a connection, unless they belong to another one by now.
+#[inline(always)]
+pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &ConnectionKey) {
+    let mut key = MasqueradeKey {
+        local: connection.source,
+        remote: connection.destination,
+        local_port: connection.source_port,
+        remote_port: remote_port(connection.protocol, connection.destination_port),
+        protocol: connection.protocol,
+        reserved: [0; 3],
+    };
+    let Some(entry) = tables.mapping(&key).filter(|entry| entry.endpoint_tag == connection.endpoint_tag)
+    else {
+        return;
+    };
+    tables.remove_mapping(&key);
+    (key.local, key.local_port) = (entry.address, entry.port);
+    let ConnectionKey { source: address, source_port: port, endpoint_tag, .. } = *reloaded(connection);
+    if tables.mapping(&key) == Some(MasqueradeEntry { address, port, endpoint_tag }) {
+        tables.remove_mapping(&key);
+    }
 }
 
 /// Returns the pod that a packet to an address of the node belongs to; `None` if the packet is for the node

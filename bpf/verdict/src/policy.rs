@@ -6,7 +6,8 @@
 //! four more for each of their sizes, 72 at most.
 //!
 //! If the set has rules for pods and nodes by address, there is a second round with the identity that `IP_BLOCKS` has
-//! for the address.
+//! for the address. If it denies pods by their labels, there is another one for an identity whose labels are unknown: they
+//! might be the denied ones.
 
 use landbridge_bpf_maps::{Direction, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict, identity};
 
@@ -126,7 +127,15 @@ pub fn decide<R: Rules + ?Sized>(
     block: impl FnOnce() -> u32,
 ) -> Decision {
     let mut seen = all_verdicts(rules, question);
-    if !question.unused_forms.has(KeyForms::BLOCKS) && question.peer != identity::WORLD {
+    let peer = question.peer;
+    if !question.unused_forms.has(KeyForms::UNKNOWN_PODS)
+        && is_allocated(peer)
+        && rules.verdict(&PolicyKey::known(peer)) == 0
+    {
+        question.peer = identity::FIRST_UNKNOWN_POD + cluster_of(peer, question.shift);
+        seen |= all_verdicts(rules, question);
+    }
+    if !question.unused_forms.has(KeyForms::BLOCKS) && peer != identity::WORLD {
         question.peer = block();
         seen |= all_verdicts(rules, question);
     }

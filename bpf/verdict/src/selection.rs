@@ -12,7 +12,7 @@ use landbridge_bpf_maps::{
 };
 
 use crate::hash::Hash;
-use crate::service_nat::search_step;
+use crate::service_nat::{is_in_row, search_step};
 
 /// The maps of services. They return references, because the stack is too small for copies.
 pub trait Services {
@@ -29,6 +29,12 @@ pub trait Services {
     #[inline(always)]
     fn search_step(&self, service: &ServiceEntry, wanted: &ServiceFlow, index: u32, step: u32) -> u32 {
         search_step(self, service, wanted, index, step)
+    }
+
+    /// Calls [`is_in_row`] with these maps.
+    #[inline(always)]
+    fn is_in_row(&self, service: &ServiceEntry, wanted: &ServiceFlow, first: u32) -> bool {
+        is_in_row(self, service, wanted, first)
     }
 }
 

@@ -1,19 +1,22 @@
 //! Checks the sender of a packet from a tunnel (anti-spoofing).
 //!
 //! Tunnels are not authenticated. The inner source must therefore be an address of the node where the tunnel
-//! starts, and the identity must belong to that address. A node also forwards packets of external clients to
-//! services, with its own address and the identity "world".
+//! starts, and the identity of a pod must belong to the cluster of that node. A node also forwards packets of external
+//! clients to services, with its own address and the identity "world".
+//!
+//! The identity need not be the one in the pod's record. That record is old for a moment after each change of labels, and
+//! for as long as a store is away. A node could name any address of its pods anyway.
 
 use landbridge_bpf_maps::{Address, NodeNumber, Reason, identity};
 
-use crate::identity::{Ipcache, cluster_of, is_allocated, is_cluster_only};
+use crate::identity::{Ipcache, cluster_of, is_allocated};
 
 /// Checks a packet from `source` with the identity `claimed` (the VNI), in a tunnel from the underlay address
 /// `tunnel_source`. `shift` is the number of identity bits below the cluster ID.
 ///
 /// # Errors
 /// [`Reason::UNKNOWN_SENDER`] if the source is no address of the node at `tunnel_source`, or
-/// [`Reason::INVALID_IDENTITY`] if the identity does not belong to the source.
+/// [`Reason::INVALID_IDENTITY`] if the source cannot have the identity.
 #[inline(always)]
 pub fn check<O: Ipcache>(
     ipcache: &O,
@@ -44,10 +47,8 @@ pub fn check<O: Ipcache>(
     if !is_allocated(claimed) || cluster_of(claimed, shift) != node.cluster {
         return Err(Reason::INVALID_IDENTITY);
     }
-    // Without a record of the address, only the cluster is known, from the prefix.
-    let of_cluster = is_cluster_only(entry.identity, shift)
-        && cluster_of(entry.identity, shift) == cluster_of(claimed, shift);
-    if claimed == entry.identity || of_cluster { Ok(()) } else { Err(Reason::INVALID_IDENTITY) }
+    let is_of_pod = is_allocated(entry.identity) && cluster_of(entry.identity, shift) == node.cluster;
+    if is_of_pod { Ok(()) } else { Err(Reason::INVALID_IDENTITY) }
 }
 
 #[cfg(test)]
@@ -89,16 +90,16 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_may_only_use_its_own_address_and_identity() {
+    fn a_sender_may_only_use_its_own_addresses_and_the_identities_of_its_cluster() {
         let tables = tables();
         let unknown = Err(Reason::UNKNOWN_SENDER);
         let invalid = Err(Reason::INVALID_IDENTITY);
         let remote_node = identity::REMOTE_NODE;
         for (name, source, tunnel_source, claimed, expected) in [
             ("a pod as itself", POD, NODE, POD_IDENTITY, Ok(())),
-            ("a pod as another of its cluster", POD, NODE, POD_IDENTITY + 1, invalid),
+            ("a pod as another of its cluster", POD, NODE, POD_IDENTITY + 1, Ok(())),
             ("a pod as one of another cluster", POD, NODE, of_cluster(3, 300), invalid),
-            ("a pod as its cluster", POD, NODE, 2 << SHIFT, invalid),
+            ("a pod as its cluster", POD, NODE, 2 << SHIFT, Ok(())),
             ("a pod without an identity", POD, NODE, 0, invalid),
             ("a pod as the host", POD, NODE, identity::HOST, invalid),
             ("a pod as the world", POD, NODE, identity::WORLD, invalid),

@@ -10,14 +10,18 @@
 //! - A connection keeps its backend while it lives, whatever changes in the service. A new SYN on its ports
 //!   gets a backend that the service has now.
 //! - UDP has no end of a connection. So a UDP client moves to another backend when its own is removed from
-//!   the service, unless the service has no backends left.
+//!   the service, and is refused if there is none. Otherwise it would send to the next pod with that address.
 //! - The reply entry decides: if another service owns the replies of the backend by now, the connection
 //!   counts as new.
-//! - Two TCP connections that would look the same to a backend get different backends. UDP replies get the
-//!   address that the client last sent to.
+//! - If two connections of a client would look the same to a backend, the later one gets another source port, its
+//!   *alias*, as with Linux's NAT. That holds for a pod's [direct](needs_alias) connection, too. The ports of SCTP cannot
+//!   change, so it gets another backend.
+//! - The entries of a connection stay until another one needs the room, see [`owners`](crate::owners).
 //! - An ICMP error belongs to the connection of the packet that it quotes, and starts none.
 //! - A pod that is its own backend sees the [`hairpin_address`] as the client, because network stacks drop
 //!   packets from their own address.
+
+use core::hint::black_box;
 
 use landbridge_bpf_maps::{
     Address, Algorithm, Backend, ConnectionEntry, ConnectionKey, Direction, Reason, ServiceEntry,
@@ -25,6 +29,7 @@ use landbridge_bpf_maps::{
 };
 
 use crate::conntrack::{Connections, is_syn};
+use crate::hash::Hash;
 use crate::packet::{Flow, SCTP_INIT, protocol};
 use crate::selection::{Request, Selected, Services, client_key, select, tuple_hash};
 use crate::stack::reloaded;
@@ -35,6 +40,11 @@ pub trait ServiceFlows {
     /// Inserts or replaces an entry; false if the map is full.
     fn insert_service_flow(&self, key: &ServiceFlowKey, entry: &ServiceFlow) -> bool;
 
+    fn remove_service_flow(&self, key: &ServiceFlowKey);
+
+    /// The [tag](landbridge_bpf_maps::Endpoint::tag) of the pod of this node that has an address.
+    fn endpoint_tag(&self, address: &Address) -> Option<u16>;
+
     /// Whether the backend could not confuse this connection with another one of the client.
     #[inline(always)]
     fn is_backend_free(&self, flow_key: &ServiceFlowKey, entry: &ServiceFlow, now: u64) -> bool
@@ -44,16 +54,28 @@ pub trait ServiceFlows {
         is_backend_free(self, flow_key, entry, now)
     }
 
+    /// Calls [`has_alias`] with this map.
+    #[inline(always)]
+    fn has_alias(&self, connection: &ConnectionKey) -> bool {
+        has_alias(self, connection)
+    }
+
+    /// Calls [`alias`].
+    #[inline(always)]
+    fn alias(&self, flow_key: &ServiceFlowKey, attempt: u32) -> [u8; 2] {
+        alias(flow_key, attempt)
+    }
+
+    /// Whether the reply entry of a backend is missing, or belongs to this connection.
+    #[inline(always)]
+    fn is_reply_entry_free(&self, flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> bool {
+        is_reply_entry_free(self, flow_key, entry)
+    }
+
     /// Whether the backend's replies belong to this service. Restores a missing reply entry.
     #[inline(always)]
     fn has_reply_entry(&self, flow_key: &ServiceFlowKey, known: &ServiceFlow) -> bool {
         has_reply_entry(self, flow_key, known)
-    }
-
-    /// Stores both entries of a connection; false if the map is full.
-    #[inline(always)]
-    fn store_service_flow(&self, flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> bool {
-        store_service_flow(self, flow_key, entry)
     }
 }
 
@@ -63,7 +85,6 @@ pub trait Candidates {
     fn candidate(&self, attempt: u32) -> Option<Candidate>;
     /// Whether the service still has a backend.
     fn has(&self, entry: &ServiceFlow) -> bool;
-    fn is_empty(&self) -> bool;
 }
 
 /// A backend for a connection.
@@ -74,10 +95,33 @@ pub struct Candidate {
     pub is_new: bool,
 }
 
-/// How many backends are tried if other connections of the client are in the way.
-const ATTEMPTS: u32 = 3;
+/// The destination of a connection that goes to no service, as its only backend.
+#[derive(Clone, Copy, Debug)]
+pub struct Direct<'a>(pub &'a ServiceFlowKey);
+
+impl Candidates for Direct<'_> {
+    #[inline(always)]
+    fn candidate(&self, _: u32) -> Option<Candidate> {
+        let entry =
+            ServiceFlow { address: self.0.server, port: self.0.server_port, ..ServiceFlow::default() };
+        Some(Candidate { entry, is_new: false })
+    }
+
+    #[inline(always)]
+    fn has(&self, entry: &ServiceFlow) -> bool {
+        entry.address == self.0.server && entry.port == self.0.server_port
+    }
+}
+
+/// How many ports or backends are tried if other connections of the client are in the way.
+const ATTEMPTS: u32 = 4;
+/// The first alias, and their number: below the ports that Linux and Windows choose for clients.
+const ALIASES: (u16, u64) = (10_000, 20_000);
 /// A backend with a larger index is only found if its index has not changed. A power of two.
 const MOST_BACKENDS: u32 = 1 << 16;
+
+/// A linear search has two loops of this length, because the verifier follows each round.
+const ROW: u32 = 32;
 
 /// The address that a pod sees as the client if it is its own backend: the same as in Cilium.
 const HAIRPIN: Address = Address::from_ipv4([169, 254, 42, 1]);
@@ -176,7 +220,7 @@ pub const fn entry_of(service: &ServiceEntry, index: u32, backend: &Backend) -> 
     ServiceFlow {
         address: backend.address,
         port: backend.port,
-        reserved: [0; 2],
+        client_port: ServiceFlow::SAME_PORT,
         position: index.wrapping_sub(service.first_backend),
     }
 }
@@ -188,8 +232,49 @@ pub fn has_backend<S: Services>(maps: &S, service: &ServiceEntry, entry: &Servic
         || is_at(maps, service, entry, index_in_order(maps, service, entry))
 }
 
+/// Like [`has_backend`], for a backend whose position is unknown.
+///
+/// With session affinity, backends keep their positions and are not in order. Then it searches the first 1,024.
 #[inline(always)]
-fn is_at<S: Services>(maps: &S, service: &ServiceEntry, entry: &ServiceFlow, index: u32) -> bool {
+pub fn has_backend_anywhere<S: Services>(maps: &S, service: &ServiceEntry, wanted: &ServiceFlow) -> bool {
+    if service.affinity_seconds == 0 {
+        return is_at(maps, service, wanted, index_in_order(maps, service, wanted));
+    }
+    let mut first = 0;
+    while first < ROW * ROW && first < service.backend_count {
+        if maps.is_in_row(service, wanted, first) {
+            return true;
+        }
+        first += ROW;
+    }
+    false
+}
+
+/// Whether a backend is at one of 32 positions, from `first` on.
+#[inline(always)]
+pub fn is_in_row<S: Services + ?Sized>(
+    maps: &S,
+    service: &ServiceEntry,
+    wanted: &ServiceFlow,
+    first: u32,
+) -> bool {
+    let mut place = 0;
+    while place < ROW {
+        if is_at(
+            maps,
+            service,
+            reloaded(wanted),
+            service.first_backend.wrapping_add(first).wrapping_add(place),
+        ) {
+            return true;
+        }
+        place += 1;
+    }
+    false
+}
+
+#[inline(always)]
+fn is_at<S: Services + ?Sized>(maps: &S, service: &ServiceEntry, entry: &ServiceFlow, index: u32) -> bool {
     index.wrapping_sub(service.first_backend) < service.backend_count
         && maps
             .backend(index)
@@ -247,19 +332,17 @@ pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
     let is_new_syn = is_syn(flow);
     // Clients of SCTP often have a fixed port, so a new association has the entry of the old one.
     let is_init = flow.policy_protocol == protocol::SCTP && flow.tcp_flags == SCTP_INIT;
-    let may_change_backend =
-        is_new_syn || is_init || flow.policy_protocol == protocol::UDP && !candidates.is_empty();
+    let may_change_backend = is_new_syn || is_init || flow.policy_protocol == protocol::UDP;
     if is_new_syn && flags & ConnectionEntry::CLOSED != 0 || may_change_backend && !candidates.has(known) {
         return false;
     }
     tables.has_reply_entry(flow_key, known)
 }
 
-/// Assigns a backend to a new connection, stores it, and writes it to `entry`. Returns [`Candidate::is_new`].
+/// Chooses the backend for a new connection, and writes it to `entry`. Returns [`Candidate::is_new`].
 ///
 /// # Errors
-/// [`Reason::NO_SERVICE_BACKEND`]; [`Reason::CONNECTION_NOT_TRACKED`] if the map is full;
-/// [`Reason::CONNECTION_CONFLICT`] if other connections of the client block each backend that was tried.
+/// [`Reason::NO_SERVICE_BACKEND`]; [`Reason::CONNECTION_CONFLICT`] if other connections of the client block each port that was tried.
 #[inline(always)]
 pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
     tables: &T,
@@ -270,26 +353,72 @@ pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
 ) -> Result<bool, Reason> {
     let mut attempt = 0;
     while attempt < ATTEMPTS {
-        let candidate = candidates.candidate(attempt).ok_or(Reason::NO_SERVICE_BACKEND)?;
+        // A number instead of a branch, because the verifier would follow both ways.
+        let is_sctp = black_box(u32::from(reloaded(flow_key).protocol == protocol::SCTP));
+        let candidate = candidates.candidate(attempt * is_sctp).ok_or(Reason::NO_SERVICE_BACKEND)?;
         *entry = candidate.entry;
         if entry.address.is_ipv4() != flow_key.server.is_ipv4() {
             return Err(Reason::NO_SERVICE_BACKEND);
         }
+        entry.client_port = tables.alias(flow_key, attempt);
         attempt += 1;
-        let is_last = attempt == ATTEMPTS && flow_key.protocol != protocol::TCP;
+        // An association with the same ports restarts the old one anyway (RFC 9260, 5.2.2).
+        let is_last = attempt == ATTEMPTS && flow_key.protocol == protocol::SCTP;
         if is_last || tables.is_backend_free(flow_key, entry, now) {
-            let is_stored = tables.store_service_flow(flow_key, entry);
-            return if is_stored { Ok(candidate.is_new) } else { Err(Reason::CONNECTION_NOT_TRACKED) };
+            return Ok(candidate.is_new);
         }
     }
     Err(Reason::CONNECTION_CONFLICT)
+}
+
+/// Returns [`ServiceFlow::client_port`] for an attempt to assign a backend. The first one keeps the client's port.
+#[inline(always)]
+#[must_use]
+#[expect(clippy::cast_possible_truncation, reason = "it is below the number of aliases")]
+pub const fn alias(flow_key: &ServiceFlowKey, attempt: u32) -> [u8; 2] {
+    if attempt == 0 || flow_key.protocol == protocol::SCTP {
+        return ServiceFlow::SAME_PORT;
+    }
+    let hash = Hash::new().address(&flow_key.server).ports(flow_key.client_port, flow_key.server_port);
+    let (first, count) = ALIASES;
+    (first + (((hash.word(attempt as u64).end() >> 32) * count) >> 32) as u16).to_be_bytes()
+}
+
+/// Whether a connection that goes to no service would look like one that does, or has an alias for that reason.
+#[inline(always)]
+pub fn needs_alias<T: ServiceFlows + Connections + ?Sized>(
+    tables: &T,
+    connection: &ConnectionKey,
+    now: u64,
+) -> bool {
+    if tables.connection_flags(connection, now).is_some_and(|flags| is_open(flags) && is_translated(flags)) {
+        return true;
+    }
+    connection.direction == Direction::Egress as u8 && tables.has_alias(connection)
+}
+
+/// Whether a direct connection of a pod has an entry.
+#[inline(always)]
+pub fn has_alias<T: ServiceFlows + ?Sized>(tables: &T, connection: &ConnectionKey) -> bool {
+    let key = flow_key_of(connection, ServiceFlowKey::TO_SERVICE);
+    tables.service_flow(&key).is_some_and(|entry| Direct(reloaded(&key)).has(&entry))
+}
+
+#[inline(always)]
+const fn is_open(flags: u32) -> bool {
+    flags & ConnectionEntry::CLOSED != ConnectionEntry::CLOSED
+}
+
+#[inline(always)]
+const fn is_translated(flags: u32) -> bool {
+    flags & ConnectionEntry::TRANSLATED != 0
 }
 
 /// Returns the backend for a packet to a service: the existing one, or a new one. `None` for an ICMP error
 /// about an unknown connection.
 ///
 /// # Errors
-/// Those of [`assign_backend`].
+/// Those of [`assign_backend`]; [`Reason::CONNECTION_NOT_TRACKED`] if the map is full.
 #[inline(always)]
 pub fn backend_for<T: ServiceFlows + Connections, O: Candidates>(
     tables: &T,
@@ -306,7 +435,9 @@ pub fn backend_for<T: ServiceFlows + Connections, O: Candidates>(
         return Ok(None);
     }
     let is_new = assign_backend(tables, candidates, flow_key, now, &mut entry)?;
-    Ok(Some(Candidate { entry, is_new }))
+    forget_service_flow(tables, &connection_key(flow_key, &entry));
+    let is_stored = store_service_flow(tables, flow_key, &entry);
+    if is_stored { Ok(Some(Candidate { entry, is_new })) } else { Err(Reason::CONNECTION_NOT_TRACKED) }
 }
 
 /// See [`ServiceFlows::is_backend_free`].
@@ -317,17 +448,29 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
     entry: &ServiceFlow,
     now: u64,
 ) -> bool {
-    let flags = tables.connection_flags(&connection_key(flow_key, entry), now);
-    let (flow_key, entry) = (reloaded(flow_key), reloaded(entry));
-    match flags {
-        Some(flags) if flags & ConnectionEntry::CLOSED == ConnectionEntry::CLOSED => true,
-        // The client connected to the backend directly.
-        Some(flags) if flags & ConnectionEntry::TRANSLATED == 0 => false,
-        Some(_) => tables
-            .service_flow(&reply_key_of(flow_key, entry))
-            .is_none_or(|found| found == reply_entry(flow_key)),
-        None => true,
+    let mut connection = connection_key(flow_key, entry);
+    if let Some(flags) = tables.connection_flags(&connection, now).filter(|flags| is_open(*flags)) {
+        // Without the flag, the client connected to the backend directly.
+        return is_translated(flags) && tables.is_reply_entry_free(flow_key, entry);
     }
+    if reloaded(flow_key).endpoint_tag != 0 {
+        return true;
+    }
+    // A direct connection of an external client is known at the backend only.
+    let Some(backend) = tables.endpoint_tag(&connection.destination) else { return true };
+    (connection.direction, connection.endpoint_tag) = (Direction::Ingress as u8, backend);
+    tables.connection_flags(&connection, now).is_none_or(|flags| !is_open(flags) || is_translated(flags))
+}
+
+/// See [`ServiceFlows::is_reply_entry_free`].
+#[inline(always)]
+pub fn is_reply_entry_free<T: ServiceFlows + ?Sized>(
+    tables: &T,
+    flow_key: &ServiceFlowKey,
+    entry: &ServiceFlow,
+) -> bool {
+    let found = tables.service_flow(&reply_key_of(flow_key, entry));
+    found.is_none_or(|found| found == reply_entry(reloaded(flow_key), reloaded(entry)))
 }
 
 /// See [`ServiceFlows::has_reply_entry`].
@@ -339,12 +482,12 @@ pub fn has_reply_entry<T: ServiceFlows + ?Sized>(
 ) -> bool {
     let reply_key = reply_key_of(flow_key, known);
     match tables.service_flow(&reply_key) {
-        Some(found) => found == reply_entry(flow_key),
-        None => tables.insert_service_flow(&reply_key, &reply_entry(flow_key)),
+        Some(found) => found == reply_entry(flow_key, known),
+        None => tables.insert_service_flow(&reply_key, &reply_entry(flow_key, known)),
     }
 }
 
-/// See [`ServiceFlows::store_service_flow`].
+/// Stores both entries of a connection; false if the map is full.
 #[inline(always)]
 pub fn store_service_flow<T: ServiceFlows + ?Sized>(
     tables: &T,
@@ -356,17 +499,40 @@ pub fn store_service_flow<T: ServiceFlows + ?Sized>(
     if !tables.insert_service_flow(&key, &value) {
         return false;
     }
-    (key, value) = (reply_key_of(flow_key, entry), reply_entry(flow_key));
+    (key, value) = (reply_key_of(flow_key, entry), reply_entry(flow_key, entry));
     tables.insert_service_flow(&key, &value)
+}
+
+/// Deletes the entries of a connection between client and backend. Returns whether it had any.
+#[inline(always)]
+pub fn forget_service_flow<T: ServiceFlows>(tables: &T, connection: &ConnectionKey) -> bool {
+    let mut key = flow_key_of(connection, ServiceFlowKey::FROM_BACKEND);
+    let Some(service) = tables.service_flow(&key) else { return false };
+    tables.remove_service_flow(&key);
+    (key.server, key.server_port, key.direction) =
+        (service.address, service.port, ServiceFlowKey::TO_SERVICE);
+    key.client_port = service.client_port_or(key.client_port);
+    // The client may have another backend or alias by now.
+    let is_same = |entry: ServiceFlow| {
+        let (connection, own_port) = (reloaded(connection), reloaded(&key).client_port);
+        entry.address == connection.destination
+            && entry.port == connection.destination_port
+            && entry.client_port_or(own_port) == connection.source_port
+    };
+    if tables.service_flow(&key).is_some_and(is_same) {
+        tables.remove_service_flow(&key);
+    }
+    true
 }
 
 /// The tracked connection between client and backend.
 #[inline(always)]
-const fn connection_key(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> ConnectionKey {
+#[must_use]
+pub const fn connection_key(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> ConnectionKey {
     ConnectionKey {
         source: flow_key.client,
         destination: entry.address,
-        source_port: flow_key.client_port,
+        source_port: entry.client_port_or(flow_key.client_port),
         destination_port: entry.port,
         protocol: flow_key.protocol,
         direction: Direction::Egress as u8,
@@ -379,6 +545,7 @@ const fn connection_key(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> Conne
 const fn reply_key_of(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> ServiceFlowKey {
     ServiceFlowKey {
         server: entry.address,
+        client_port: entry.client_port_or(flow_key.client_port),
         server_port: entry.port,
         direction: ServiceFlowKey::FROM_BACKEND,
         ..*flow_key
@@ -387,8 +554,24 @@ const fn reply_key_of(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> Service
 
 /// The entry for replies: the service's address.
 #[inline(always)]
-const fn reply_entry(flow_key: &ServiceFlowKey) -> ServiceFlow {
-    ServiceFlow { address: flow_key.server, port: flow_key.server_port, reserved: [0; 2], position: 0 }
+const fn reply_entry(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> ServiceFlow {
+    let has_alias = u16::from_ne_bytes(entry.client_port) != 0;
+    let client_port = if has_alias { flow_key.client_port } else { ServiceFlow::SAME_PORT };
+    ServiceFlow { address: flow_key.server, port: flow_key.server_port, client_port, position: 0 }
+}
+
+/// The key with the addresses and ports of a connection.
+#[inline(always)]
+const fn flow_key_of(connection: &ConnectionKey, direction: u8) -> ServiceFlowKey {
+    ServiceFlowKey {
+        client: connection.source,
+        server: connection.destination,
+        client_port: connection.source_port,
+        server_port: connection.destination_port,
+        protocol: connection.protocol,
+        direction,
+        endpoint_tag: connection.endpoint_tag,
+    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use landbridge_bpf_maps::{
 use crate::conntrack::{Lifetimes, is_alive, new_entry, update_entry, visible_flags};
 use crate::{
     Connections, ConntrackStatus, Flow, Fragments, Ipcache, MasqueradeMappings, Packet, Rules, ServiceFlows,
+    service_nat,
 };
 
 #[derive(Clone, Debug, Default)]
@@ -25,6 +26,8 @@ pub struct Tables {
     pub fragments: RefCell<BTreeMap<FragmentKey, FragmentPorts>>,
     pub masquerades: RefCell<BTreeMap<MasqueradeKey, MasqueradeEntry>>,
     pub service_flows: RefCell<BTreeMap<ServiceFlowKey, ServiceFlow>>,
+    /// The tags of the pods of this node.
+    pub endpoint_tags: BTreeMap<Address, u16>,
     /// New connections do not fit.
     pub full: Cell<bool>,
 }
@@ -92,6 +95,10 @@ impl Connections for Tables {
         Some(updated.status())
     }
 
+    fn needs_alias(&self, key: &ConnectionKey, now: u64) -> bool {
+        service_nat::needs_alias(self, key, now)
+    }
+
     fn create_connection(&self, key: &ConnectionKey, peer: u32, flags: u32, now: u64) -> bool {
         let mut connections = self.connections.borrow_mut();
         if self.full.get() && !connections.contains_key(key) {
@@ -125,6 +132,10 @@ impl MasqueradeMappings for Tables {
         self.masquerades.borrow_mut().insert(*key, *entry);
         true
     }
+
+    fn remove_mapping(&self, key: &MasqueradeKey) {
+        self.masquerades.borrow_mut().remove(key);
+    }
 }
 
 impl ServiceFlows for Tables {
@@ -139,5 +150,13 @@ impl ServiceFlows for Tables {
         }
         flows.insert(*key, *entry);
         true
+    }
+
+    fn remove_service_flow(&self, key: &ServiceFlowKey) {
+        self.service_flows.borrow_mut().remove(key);
+    }
+
+    fn endpoint_tag(&self, address: &Address) -> Option<u16> {
+        self.endpoint_tags.get(address).copied()
     }
 }

@@ -193,12 +193,28 @@ fn drop_for_services(seen: &mut Seen) {
     let mut trial = node(Build::Trial(None));
     let port = 443u16.to_be_bytes();
     let backend = Backend::new(FAR.into(), port, 2);
-    for service in [SERVICE, OTHER_SERVICE] {
-        let key = ServiceKey { address: service.into(), port, protocol: TCP, scope: ServiceKey::INTERNAL };
+    let local = Backend::new(POD.into(), port, 1);
+    for (service, scope, backend) in
+        [(SERVICE, ServiceKey::INTERNAL, backend), (OTHER_SERVICE, ServiceKey::EXTERNAL, local)]
+    {
+        let key = ServiceKey { address: service.into(), port, protocol: TCP, scope };
         trial.maps.services().set(key, ServiceSettings::default(), &[backend]).unwrap();
     }
     seen.from_pod(&trial, &segment(POD, SERVICE), Reason::FORWARDED, OUT);
-    seen.from_pod(&trial, &segment(POD, OTHER_SERVICE), Reason::CONNECTION_CONFLICT, OUT);
+    // A client outside calls a service, and then its backend from the same port.
+    let client = Ipv4Addr::new(198, 51, 100, 1);
+    seen.expect_end(
+        &trial,
+        "from_uplink",
+        &TrialPacket::new(&segment(client, OTHER_SERVICE)),
+        (Reason::FORWARDED, IN),
+    );
+    seen.expect_end(
+        &trial,
+        "to_pod",
+        &TrialPacket::new(&segment(client, POD)),
+        (Reason::CONNECTION_CONFLICT, IN),
+    );
     let flows = trial.maps.service_flows().entries().unwrap();
     for key in flows.keys() {
         trial.maps.service_flows().remove(key).unwrap();
@@ -223,7 +239,7 @@ fn drop_for_missing_tail_calls(seen: &mut Seen) {
     let mut trial = node(Build::Released);
     let key = ServiceKey { address: SERVICE.into(), port: 443u16.to_be_bytes(), protocol: TCP, scope: 0 };
     trial.maps.services().set(key, ServiceSettings::default(), &[]).unwrap();
-    seen.from_pod(&trial, &segment(POD, SERVICE), Reason::NO_SERVICE_BACKEND, OUT);
+    seen.expect_icmp_error(&trial, &segment(POD, SERVICE), Reason::NO_SERVICE_BACKEND);
     trial.remove_step(Step::PodDnat).unwrap();
     seen.from_pod(&trial, &segment(POD, SERVICE), Reason::MISSED_TAIL_CALL, OUT);
 }

@@ -7,10 +7,11 @@ use landbridge_bpf_loader::maps::{
     ServiceKey, ServiceSettings,
 };
 use landbridge_bpf_loader::{Build, InUse, MapSizes, Trial, TrialAction, TrialPacket};
+use landbridge_lab::by_size;
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{SIZES, identity_of, one_node};
-use super::packets::{self, Ip, MORE, SYN, TCP, UDP};
+use super::packets::{self, ACK, Ip, MORE, RST, SYN, TCP, UDP};
 use super::services::{named_server, run_client};
 use super::trial;
 
@@ -48,10 +49,135 @@ fn serve(trial: &mut Trial, service: Ipv4Addr, protocol: u8, (backend, port): (I
 /// Sends a SYN from a pod to the outside, or to a service with an external backend. Returns whether it leaves
 /// the node.
 fn leaves(trial: &Trial, pod: Ipv4Addr, destination: Ipv4Addr, port: u16) -> bool {
-    let frame = Ip::new(pod, destination, TCP).frame(&packets::tcp(port, PORT, SYN, b""));
-    let sent = trial.run("from_pod", &TrialPacket::new(&frame)).unwrap();
-    let packet = TrialPacket { arrival_interface: trial::INTERFACE, ..TrialPacket::new(&sent.frame) };
-    sent.action != TrialAction::Drop && trial.run("to_uplink", &packet).unwrap().action != TrialAction::Drop
+    send(trial, (pod, port), (destination, PORT), SYN).is_some()
+}
+
+/// An address and a port.
+type End = (Ipv4Addr, u16);
+
+/// Passes a TCP segment through the node, from a pod or from outside. Returns its source and destination afterwards;
+/// `None` if it is dropped.
+fn send(trial: &Trial, source: End, destination: End, flags: u8) -> Option<(End, End)> {
+    let run = |program, frame: &[u8]| {
+        let packet = TrialPacket { arrival_interface: trial::INTERFACE, ..TrialPacket::new(frame) };
+        let sent = trial.run(program, &packet).unwrap();
+        (sent.action != TrialAction::Drop).then_some(sent.frame)
+    };
+    let frame =
+        Ip::new(source.0, destination.0, TCP).frame(&packets::tcp(source.1, destination.1, flags, b""));
+    let frame = if PODS.contains(&source.0) {
+        run("to_uplink", &run("from_pod", &frame)?)?
+    } else {
+        run("from_uplink", &frame)?
+    };
+    let end = |address: usize, port: usize| {
+        let address: [u8; 4] = frame[address..address + 4].try_into().unwrap();
+        (address.into(), u16::from_be_bytes([frame[port], frame[port + 1]]))
+    };
+    Some((end(26, 34), end(30, 36)))
+}
+
+/// A TCP connection through the node.
+struct Established {
+    client: End,
+    called: End,
+    /// Source and destination of its packets at the server.
+    at_server: (End, End),
+}
+
+impl Established {
+    fn open(trial: &Trial, client: End, called: End) -> Option<Self> {
+        let at_server @ (source, server) = send(trial, client, called, SYN)?;
+        assert_eq!(send(trial, server, source, SYN | ACK), Some((called, client)));
+        assert_eq!(send(trial, client, called, ACK), Some(at_server));
+        Some(Self { client, called, at_server })
+    }
+
+    /// The server sends first, because a packet of the client could create the entries again.
+    fn works(&self, trial: &Trial) -> bool {
+        let Self { client, called, at_server: (source, server) } = *self;
+        send(trial, server, source, ACK) == Some((called, client))
+            && send(trial, client, called, ACK) == Some(self.at_server)
+    }
+}
+
+const SERVER_PORTS: u16 = 32;
+
+/// A node with each kind of translation. Returns it with the client and the called address of each.
+fn translating_node(sizes: &MapSizes) -> (Trial, [(Ipv4Addr, End); 3]) {
+    const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
+    let mut trial = Trial::load(Build::Released, config(), sizes).unwrap();
+    fill(&mut trial);
+    // To a single address and port, a flood would use up the node's ports before its maps.
+    let backends: Vec<_> =
+        (0..SERVER_PORTS).map(|more| Backend::new(WORLD.into(), (PORT + more).to_be_bytes(), 1)).collect();
+    for (address, scope) in [(NODE, ServiceKey::EXTERNAL), (SERVICES[0], ServiceKey::INTERNAL)] {
+        let key = ServiceKey { address: address.into(), port: PORT.to_be_bytes(), protocol: TCP, scope };
+        trial.maps.services().set(key, ServiceSettings::default(), &backends).unwrap();
+    }
+    (trial, [(PODS[0], (WORLD, PORT)), (PODS[1], (SERVICES[0], PORT)), (CLIENT, (NODE, PORT))])
+}
+
+#[test]
+fn idle_connections_outlive_any_number_of_short_ones() {
+    if !met(&[Requirement::Ebpf]) {
+        return;
+    }
+    let small = MapSizes { connections: 1 << 13, masquerade: 1 << 12, service_flows: 1 << 12, ..SIZES };
+    let (sizes, idle, short) = by_size((small, 100, 12_000), (MapSizes::default(), 1_000, 2_000_000));
+    let (mut trial, kinds) = translating_node(&sizes);
+    let open = |(client, called), port| Established::open(&trial, (client, port), called).unwrap();
+    let idle: Vec<_> =
+        kinds.into_iter().flat_map(|kind| (0..idle).map(move |port| open(kind, port))).collect();
+    for (number, (client, called)) in (0..short).zip(kinds.into_iter().cycle()) {
+        let client = (client, u16::try_from(1_024 + number % 64_000).unwrap());
+        let called = if called.0 == WORLD { (WORLD, PORT + client.1 / 4 % SERVER_PORTS) } else { called };
+        // A quarter stays half-open, as in a flood.
+        if number % 4 == 0 {
+            send(&trial, client, called, SYN).unwrap();
+        } else {
+            Established::open(&trial, client, called).unwrap();
+            send(&trial, client, called, RST).unwrap();
+        }
+    }
+    assert_eq!(idle.iter().filter(|connection| !connection.works(&trial)).count(), 0);
+    assert_eq!(without_room(&trial), []);
+    let [_, flows, masquerade, _] = trial.usage.in_use().unwrap();
+    assert!(trial.maps.service_flows().entries().unwrap().len() <= flows.size as usize);
+    assert!(trial.maps.masquerade().entries().unwrap().len() <= masquerade.size as usize);
+}
+
+#[test]
+fn a_map_full_of_established_connections_refuses_new_ones_and_counts_them() {
+    if !met(&[Requirement::Ebpf]) {
+        return;
+    }
+    let roomy = MapSizes { connections: 1 << 16, masquerade: 1 << 15, service_flows: 1 << 15, ..SIZES };
+    for (map, sizes) in [
+        (LruMap::Masquerade, MapSizes { masquerade: 1 << 11, ..roomy }),
+        (LruMap::ServiceFlows, MapSizes { service_flows: 1 << 11, ..roomy }),
+    ] {
+        let (trial, [.., (client, called)]) = translating_node(&sizes);
+        let open = |port| Established::open(&trial, (client, port), called);
+        let opened: Vec<_> = (0..1_500).filter_map(open).collect();
+        let refused = 1_500 - opened.len() as u64;
+        assert_eq!(opened.iter().filter(|connection| !connection.works(&trial)).count(), 0, "{map:?}");
+        assert_eq!(without_room(&trial), [(map, refused)]);
+    }
+}
+
+#[test]
+fn an_evicted_established_connection_is_counted() {
+    if !met(&[Requirement::Ebpf]) {
+        return;
+    }
+    let sizes = MapSizes { connections: 1 << 10, masquerade: 1 << 13, ..SIZES };
+    let (mut trial, [(client, called), ..]) = translating_node(&sizes);
+    for port in 0..1_500 {
+        Established::open(&trial, (client, port), called).unwrap();
+    }
+    let kept = trial.maps.connections().entries().unwrap().len() as u64;
+    assert_eq!(without_room(&trial), [(LruMap::Connections, 1_500 - kept)]);
 }
 
 /// Returns which maps had no room for an entry, and how often.
@@ -106,7 +232,8 @@ fn failed_insertions_are_counted_by_map() {
     let [first, second] = SERVICES;
     let seen = run_client(&host, &format!("send-both {first}:80 {second}:80"));
     assert_eq!(seen, format!("{first}:80 127.0.0.1:{} {first}:80", servers[1]));
-    assert_eq!(without_room(&trial), [(LruMap::UdpPeers, 1)]);
+    // The second backend, and the session of each message.
+    assert_eq!(without_room(&trial), [(LruMap::UdpPeers, 4)]);
 }
 
 #[test]
@@ -118,12 +245,18 @@ fn entries_in_use_are_counted() {
     let mut trial = Trial::load(Build::Released, config(), &sizes).unwrap();
     fill(&mut trial);
     let in_use = |trial: &Trial| {
-        trial.usage.in_use().unwrap().map(|InUse { map, entries, size }| (map, entries, size))
+        trial.usage.in_use().unwrap().map(|InUse { map, entries, size, .. }| (map, entries, size))
     };
     let open = |destination, ports: std::ops::Range<u16>| {
         for port in ports {
             assert!(leaves(&trial, PODS[0], destination, port));
         }
+    };
+    // How much stays free depends on the number of CPUs.
+    let usable = |wanted, size: u32| {
+        let (.., usable) = in_use(&trial).into_iter().find(|(map, ..)| *map == wanted).unwrap();
+        assert!((size / 2..=size / 8 * 7).contains(&usable), "{usable} of {size}");
+        usable
     };
     open(WORLD, 1..101);
     open(SERVICES[0], 1001..1051);
@@ -131,8 +264,8 @@ fn entries_in_use_are_counted() {
         in_use(&trial),
         [
             (LruMap::Connections, 150, 4096),
-            (LruMap::ServiceFlows, 100, 1024),
-            (LruMap::Masquerade, 300, 8192),
+            (LruMap::ServiceFlows, 100, usable(LruMap::ServiceFlows, 1024)),
+            (LruMap::Masquerade, 300, usable(LruMap::Masquerade, 8192)),
             (LruMap::Sockets, 0, 1024),
         ]
     );

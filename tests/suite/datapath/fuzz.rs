@@ -26,7 +26,7 @@ use landbridge_bpf_loader::maps::{
     ConnectionEntry, ConnectionKey, Direction, FragmentKey, FragmentPorts, MasqueradeEntry, MasqueradeKey,
     NodeConfig, Reason, ServiceFlow, ServiceFlowKey, Step, TrafficCount,
 };
-use landbridge_bpf_loader::{Build, Trial, TrialAction, TrialPacket};
+use landbridge_bpf_loader::{Build, MapSizes, Trial, TrialAction, TrialPacket};
 use landbridge_bpf_verdict::{Flow, conntrack::is_alive, packet::tcp, parse, tables::v4};
 use landbridge_lab::by_size;
 use landbridge_lab::requirement::{Requirement, met};
@@ -173,13 +173,17 @@ pub(super) fn run(plan: &Plan) -> Result<(Endings, Steps), String> {
         masquerade_ports: [81, 81],
         ..config()
     };
-    let mut trial = Trial::load(build, config, &SIZES).unwrap();
+    // The model never makes room for a translation.
+    let sizes = MapSizes { masquerade: 1 << 18, service_flows: 1 << 18, ..SIZES };
+    let mut trial = Trial::load(build, config, &sizes).unwrap();
     let mut endings = Endings::new();
     let mut counted = Counts::new();
     let mut steps = Steps::new();
     let mut ran = 0;
     while ran < packets {
         let mut model = random_maps::random_model(&mut random, config, now());
+        model.tables.endpoint_tags =
+            model.endpoints.iter().map(|(address, pod)| (*address, pod.tag())).collect();
         model.accepts_simulated_tunnels = build != Build::Released;
         model.counts = std::mem::take(&mut counted);
         model.steps = std::mem::take(&mut steps);

@@ -223,7 +223,6 @@ fn spoofed_packets_from_the_tunnel_are_dropped() {
         wait_until(name, || mesh.a.packets(reason, Direction::Ingress) == before + 1);
     };
     let (invalid, unknown) = (Reason::INVALID_IDENTITY, Reason::UNKNOWN_SENDER);
-    refused("a pod as another", &b, other.identity, pod.address, invalid);
     refused("a pod as one of this cluster", &b, receiver.identity, pod.address, invalid);
     refused("a pod as the host", &b, identity::HOST, pod.address, invalid);
     refused("a pod as a node", &b, identity::REMOTE_NODE, pod.address, invalid);
@@ -237,6 +236,7 @@ fn spoofed_packets_from_the_tunnel_are_dropped() {
 
     for (name, vni, source) in [
         ("a pod", pod.identity, pod.address),
+        ("a pod whose record is old", other.identity, pod.address),
         ("a new pod", identity_of(2, 999), new_pod),
         ("a node", identity::REMOTE_NODE, b_router),
     ] {

@@ -2,7 +2,9 @@
 
 use std::net::{SocketAddr, UdpSocket};
 
-use landbridge_bpf_loader::maps::{Direction, PeerKind, PolicyVerdict, Reason};
+use landbridge_bpf_loader::maps::{
+    Direction, PeerKind, PolicyEntry, PolicyKey, PolicyVerdict, Reason, identity,
+};
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{Mesh, Node, Pod, arrives, connect, echo_server, exchange, is_lost, udp};
@@ -19,6 +21,22 @@ fn denied(node: &Node, from: &UdpSocket, to: &UdpSocket, reason: Reason, directi
     let before = node.packets(reason, direction);
     assert!(is_lost(from, to));
     assert_eq!(node.packets(reason, direction), before + 1, "{}", node.drops());
+}
+
+#[test]
+fn a_rule_for_unknown_pods_applies_until_their_identity_is_known() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut mesh = Mesh::start("unknown", 1);
+    let (client, server) = (mesh.b.pods[0].clone(), mesh.a.pods[0].clone());
+    let (from, to) = (socket(&client), socket(&server));
+    let unknown = (PeerKind::Identity, identity::FIRST_UNKNOWN_POD + 2, UDP, 0, PolicyVerdict::Deny);
+    mesh.a.enforce(0, Direction::Ingress, &[(PeerKind::Any, 0, 0, 0, PolicyVerdict::Allow), unknown]);
+    denied(&mesh.a, &from, &to, Reason::POLICY_DENIED_BY_DENYLIST, Direction::Ingress);
+    let entry = PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() };
+    mesh.a.datapath.policy().upsert(&PolicyKey::known(client.identity), &entry).unwrap();
+    assert!(arrives(&from, &to), "{}", mesh.a.drops());
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn socket_events_have_the_service_and_the_backend() {
                 cgroup: own,
                 translation,
                 protocol,
-                reserved: [0; 2],
+                ..SocketEvent::default()
             };
             assert_eq!(*event, expected);
         }

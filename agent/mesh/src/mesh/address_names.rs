@@ -8,6 +8,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::Mesh;
+use crate::maps::protocol_numbers;
 use crate::policy::{PolicyExplanation, PolicyLookup};
 use crate::records::IpOwner;
 use crate::{MeshNode, NodeRef};
@@ -49,6 +50,21 @@ impl Mesh {
         for address in others {
             if let Some(range) = self.policies.cidr_identities.smallest_around(address) {
                 names.entry(address).or_insert(AddressName::Range(range));
+            }
+        }
+        names
+    }
+
+    /// Returns the services with these `NodePorts`, each a port and an IP protocol number. Omits unused ones.
+    pub fn node_port_names(&self, wanted: &BTreeSet<(u16, u8)>) -> BTreeMap<(u16, u8), AddressName> {
+        let mut names = BTreeMap::new();
+        for (name, service) in self.services.iter().take_while(|_| !wanted.is_empty()) {
+            for port in &service.ports {
+                let protocols = protocol_numbers(port.protocol).iter();
+                let keys = protocols.filter_map(|protocol| Some((port.node_port?.get(), *protocol)));
+                for key in keys.filter(|key| wanted.contains(key)) {
+                    names.entry(key).or_insert_with(|| AddressName::Service(name.clone()));
+                }
             }
         }
         names

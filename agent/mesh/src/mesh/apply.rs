@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
     Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, IpOrPrefix, KeyError, Keyspace,
-    Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, NamespacedName, NumericIdentity, RecordName,
-    ServiceCidrs, cluster_of_config_key,
+    Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, LocalService, NamespacedName, NumericIdentity,
+    RecordName, ServiceCidrs, cluster_of_config_key,
 };
 
 use super::{BlockUsers, Mesh, Peer};
@@ -238,6 +238,13 @@ impl Mesh {
         let addresses = self.services.get(name).map(|service| &service.addresses);
         if addresses != before.as_ref().map(|service| &service.addresses) {
             self.own_topology = None;
+        }
+        let announced =
+            |service: Option<&LocalService>| service.map(|service| service.external.announced.clone());
+        if announced(before.as_ref()).unwrap_or_default()
+            != announced(self.services.get(name)).unwrap_or_default()
+        {
+            self.recompute();
         }
         self.note_service(name, before.as_ref());
         Ok(applied?)

@@ -10,7 +10,7 @@
 //! | other node | its entries, its pods, the services with backends there, and the rules of this node |
 //! | reachable nodes of another cluster | the services that it exports |
 //! | other service, host port, shares of traffic, reachable nodes of this cluster | all services |
-//! | this node, configuration of a cluster, service CIDRs, record about a range of addresses | everything |
+//! | this node, configuration of a cluster, service CIDRs, announced addresses, record about a range of addresses | everything |
 //!
 //! If a node or cluster IP has an address that a further node claims, the owners of all nodes' addresses are found again.
 //! While there is a record about a range of addresses, each change of a node or cluster IP computes everything, too.

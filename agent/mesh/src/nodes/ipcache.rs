@@ -151,14 +151,16 @@ pub(crate) fn pod_cidrs(
     node.pod_cidrs.iter().map(move |cidr| (cidr_key(*cidr), entry))
 }
 
+/// The entry of addresses that only services have.
+pub(crate) const UNUSED: IpcacheEntry = IpcacheEntry { identity: identity::UNKNOWN, node: NodeNumber::NONE };
+
 /// Marks the service CIDRs, in which only services have addresses. They override the smaller CIDRs of policies.
 pub(crate) fn add_service_cidrs(cidrs: &mut BTreeMap<CidrKey, IpcacheEntry>, services: &[IpPrefix]) {
-    let unused = IpcacheEntry { identity: identity::UNKNOWN, node: NodeNumber::NONE };
     for service_cidr in services.iter().map(|cidr| cidr_key(*cidr)) {
         let is_of_policy = |entry: &IpcacheEntry| entry.identity >= identity::FIRST_LOCAL;
         let within = cidrs.iter_mut().filter(|(cidr, _)| covers(service_cidr, **cidr));
-        within.filter(|(_, entry)| is_of_policy(entry)).for_each(|(_, entry)| *entry = unused);
-        cidrs.insert(service_cidr, unused);
+        within.filter(|(_, entry)| is_of_policy(entry)).for_each(|(_, entry)| *entry = UNUSED);
+        cidrs.insert(service_cidr, UNUSED);
     }
 }
 

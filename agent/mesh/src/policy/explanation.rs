@@ -103,12 +103,13 @@ impl Policies {
         let block = self.cidr_identities.smallest_around(lookup.peer_address.into());
         let block = block.and_then(|range| self.cidr_identities.get(range));
         let block = block.map_or(0, block_identity);
+        let is_known = self.known.values().any(|known| known.contains(&lookup.peer));
         let evaluated = policies.iter().filter_map(|(name, policy)| {
             let rules = match lookup.direction {
                 Direction::Ingress => policy.ingress.as_ref()?,
                 Direction::Egress => policy.egress.as_ref()?,
             };
-            let (verdict, precision) = evaluate(rules, lookup, block, shift);
+            let (verdict, precision) = evaluate(rules, lookup, (block, is_known), shift);
             Some((name, verdict, precision))
         });
         let evaluated: Vec<_> = evaluated.collect();
@@ -127,11 +128,11 @@ impl Policies {
 fn evaluate(
     rules: &RuleSet,
     lookup: &PolicyLookup,
-    block: u32,
+    (block, is_known): (u32, bool),
     shift: u32,
 ) -> (Option<PolicyVerdict>, PolicyMatch) {
     let PolicyLookup { peer, protocol, port, .. } = *lookup;
-    let recorder = MatchRecorder { rules, allowing: Cell::default(), denying: Cell::default() };
+    let recorder = MatchRecorder { rules, is_known, allowing: Cell::default(), denying: Cell::default() };
     let mut query = PolicyQuery {
         set: ANY_SET,
         peer,
@@ -154,12 +155,17 @@ const ANY_SET: PolicySet = PolicySet(1);
 /// Records the most specific rules that match during a lookup.
 struct MatchRecorder<'a> {
     rules: &'a RuleSet,
+    /// See [`PolicyKey::known`].
+    is_known: bool,
     allowing: Cell<PolicyMatch>,
     denying: Cell<PolicyMatch>,
 }
 
 impl Rules for MatchRecorder<'_> {
     fn verdict(&self, key: &PolicyKey) -> u8 {
+        if key.set != ANY_SET {
+            return self.is_known.into();
+        }
         let Some(verdict) = self.rules.get(&PolicyKey { set: PolicySet::default(), ..*key }) else {
             return 0;
         };

@@ -11,7 +11,7 @@ use super::cidr_identities::{CidrIdentities, block_identity};
 use super::named_ports::{self, Receivers};
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
-use super::{PolicyContext, ResolvedPolicy, port_range, selector};
+use super::{PolicyContext, ResolvedPolicy, port_range, selector, unknown_pods_of};
 use crate::maps::protocol_numbers;
 
 impl PolicyContext<'_> {
@@ -88,7 +88,7 @@ impl PolicyContext<'_> {
         }
         for peer in peers {
             match peer {
-                PolicyPeer::Pods(selector) => self.pods(selector, selectors, &mut found),
+                PolicyPeer::Pods(selector) => self.pods(selector, rule.deny, selectors, &mut found),
                 PolicyPeer::Entity(entity) => {
                     found.extend(self.entity(*entity));
                     if *entity == Entity::World {
@@ -124,7 +124,13 @@ impl PolicyContext<'_> {
         if deny { is_covered != [false; 2] } else { (ipv4 || ipv6) && is_covered == self.pod_families }
     }
 
-    fn pods(&self, selector: &Selector, selectors: &mut SelectorCache, found: &mut Vec<(PeerKind, u32)>) {
+    fn pods(
+        &self,
+        selector: &Selector,
+        deny: bool,
+        selectors: &mut SelectorCache,
+        found: &mut Vec<(PeerKind, u32)>,
+    ) {
         match selector::clusters(selector) {
             // The selector matches whole clusters, including pods that are not known yet. One rule per
             // cluster is enough.
@@ -139,6 +145,11 @@ impl PolicyContext<'_> {
                 found.extend(
                     selectors.select(selector, self).iter().map(|identity| (PeerKind::Identity, identity.0)),
                 );
+                // A pod whose labels have not arrived may be among the denied ones.
+                let clusters =
+                    self.all_records().filter(|(name, _)| deny && selector::may_select_in(selector, name));
+                let ids = clusters.filter_map(|(_, records)| records.id());
+                found.extend(ids.map(|id| (PeerKind::Identity, unknown_pods_of(id))));
             }
         }
     }

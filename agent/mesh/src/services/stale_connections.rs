@@ -1,12 +1,12 @@
 //! Finds connections to backends that are no longer usable.
 //!
-//! | backend | TCP connection | UDP connection |
+//! | backend | TCP connection | UDP socket of the node |
 //! |---|---|---|
 //! | accepts new connections | stays | stays |
 //! | accepts none (draining, not ready, not preferred, unreachable) | stays | is closed |
 //! | is deleted, or on a lost node | is closed | is closed |
 //!
-//! A connected UDP socket would otherwise send to the old backend forever, and a TCP connection would hang
+//! A connected UDP socket would otherwise send to the old backend forever (the datapath moves those of pods), and a TCP connection would hang
 //! for minutes until it times out. Connections stay if the service has no other backend, or no longer exists.
 
 use std::collections::BTreeSet;

@@ -240,6 +240,13 @@ pub(crate) fn naive_is_peer(wanted: &PolicyPeer, peer: Peer) -> bool {
     }
 }
 
+/// Whether a selector matches an unknown pod if its labels are the right ones.
+pub(crate) fn naive_may_be_peer(wanted: &PolicyPeer, peer: Peer) -> bool {
+    let (PolicyPeer::Pods(wanted), Peer::UnknownPod(cluster)) = (wanted, peer) else { return false };
+    let on_cluster = wanted.expressions.iter().filter(|expression| expression.key.key == CLUSTER_LABEL);
+    naive_selects(&selector(on_cluster.cloned().collect()), &full_labels(cluster, (None, None)))
+}
+
 pub(crate) fn naive_is_port(ports: Option<&[PolicyPort]>, protocol: u8, port: u16) -> bool {
     let is_port = |wanted: &PolicyPort| {
         let is_protocol = match wanted.protocol {
@@ -263,7 +270,11 @@ pub(crate) fn naive_allows(rules: &[&[PolicyRule]], peer: Peer, protocol: u8, po
         return true;
     }
     let matching = rules.iter().flat_map(|rules| rules.iter()).filter(|rule| {
-        let is_peer = |peers: &Vec<PolicyPeer>| peers.iter().any(|wanted| naive_is_peer(wanted, peer));
+        let is_peer = |peers: &Vec<PolicyPeer>| {
+            peers
+                .iter()
+                .any(|wanted| naive_is_peer(wanted, peer) || rule.deny && naive_may_be_peer(wanted, peer))
+        };
         rule.peers.as_ref().is_none_or(is_peer) && naive_is_port(rule.ports.as_deref(), protocol, port)
     });
     let denies: Vec<bool> = matching.map(|rule| rule.deny).collect();
@@ -291,9 +302,13 @@ pub(crate) fn map_allows_at(
     let is_outside = peer == reserved::WORLD || peer > reserved::MAX;
     let block = longest_match(&desired.ip_blocks, &address.into());
     let block = block.map(|entry| entry.identity).filter(|_| !is_outside);
+    let is_unknown = is_allocated && !desired.policy.contains_key(&PolicyKey::known(peer));
+    let unknown = is_unknown.then_some(reserved::FIRST_UNKNOWN_POD + (peer >> 16));
     let matching = desired.policy.iter().filter(|(key, _)| {
         let is_peer = match key.kind {
-            kind if kind == PeerKind::Identity as u8 => key.peer == peer || Some(key.peer) == block,
+            kind if kind == PeerKind::Identity as u8 => {
+                [Some(peer), block, unknown].contains(&Some(key.peer))
+            }
             kind if kind == PeerKind::Cluster as u8 => is_allocated && key.peer == peer >> 16,
             kind if kind == PeerKind::Mesh as u8 => is_allocated,
             _ => true,
@@ -353,7 +368,7 @@ proptest! {
             for (set, lacks, rules) in
                 [(endpoint.ingress, endpoint.ingress_unused_forms, ingress), (endpoint.egress, endpoint.egress_unused_forms, egress)]
             {
-                for key in desired.policy.keys().filter(|key| key.set == set) {
+                for key in desired.policy.keys().filter(|key| key.set == set && set != PolicySet::NOT_ENFORCED) {
                     let is_looked_up = u32::from(endpoint.port_prefixes) & (1 << key.port_prefix_len) != 0;
                     prop_assert_eq!(lacks.0 & KeyForms::of(key).0, 0, "{:?}", key);
                     prop_assert!(is_looked_up || matches!(key.port_prefix_len, 0 | PolicyKey::ONE_PORT), "{key:?}");
@@ -410,6 +425,30 @@ proptest! {
         delete(&mut mesh, &policy("shop/p2", &before[2]));
         let after = [after, before[1].clone()];
         prop_assert_eq!(mesh.desired(), mesh_with(&identities(new), &after).desired());
+    }
+}
+
+#[test]
+fn a_denied_identity_never_passes_while_its_labels_arrive_or_go() {
+    let carts = PolicyPeer::Pods(selector(vec![expression("app", LabelOperator::In, &["cart"])]));
+    let deny = PolicyRule { deny: true, peers: Some(vec![carts]), ..PolicyRule::default() };
+    let policy = Policy { ingress: Some(vec![PolicyRule::default(), deny]), ..Policy::default() };
+    let mut mesh = mesh_with(&[("a", 0, (None, None)), ("a", 1, (None, None))], &[policy]);
+    let mut actual = mesh.desired();
+    let allows = |maps: &MapContents, index| {
+        map_allows(maps, maps.endpoints[&address("10.1.1.10")].ingress, identity("b", index), 6, 80)
+    };
+    let [cart, web] =
+        [(0, "cart"), (1, "web")].map(|(index, app)| identity_record("b", index, &[("app", app)]));
+    for ((key, value), exists, is_web_allowed) in
+        [(&web, true, true), (&cart, true, true), (&cart, false, true), (&web, false, false)]
+    {
+        mesh.apply(key, exists.then_some(value)).unwrap();
+        for write in mesh.pass(&actual).writes {
+            actual.apply(&write);
+            assert!(!allows(&actual, 0), "{write:?}");
+        }
+        assert_eq!(allows(&actual, 1), is_web_allowed);
     }
 }
 

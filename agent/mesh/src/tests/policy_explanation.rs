@@ -8,14 +8,18 @@ use proptest::prelude::*;
 use super::fixture::*;
 use super::policy::{
     IDENTITIES, OUTSIDE, Peer, any_labels, any_policy, full_labels, mesh_with, naive_is_peer, naive_is_port,
-    naive_selects,
+    naive_may_be_peer, naive_selects,
 };
 use crate::{Mesh, PolicyExplanation, PolicyLookup, PolicyMatch};
 
 /// The verdict of a single policy.
 fn naive_verdict(rules: &[PolicyRule], peer: Peer, protocol: u8, port: u16) -> Option<PolicyVerdict> {
     let matching = rules.iter().filter(|rule| {
-        let is_peer = |peers: &Vec<PolicyPeer>| peers.iter().any(|wanted| naive_is_peer(wanted, peer));
+        let is_peer = |peers: &Vec<PolicyPeer>| {
+            peers
+                .iter()
+                .any(|wanted| naive_is_peer(wanted, peer) || rule.deny && naive_may_be_peer(wanted, peer))
+        };
         rule.peers.as_ref().is_none_or(is_peer) && naive_is_port(rule.ports.as_deref(), protocol, port)
     });
     matching.map(|rule| if rule.deny { PolicyVerdict::Deny } else { PolicyVerdict::Allow }).max()

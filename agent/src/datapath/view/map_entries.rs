@@ -159,7 +159,11 @@ impl NodeState<'_> {
             for (direction, set) in [("ingress", endpoint.ingress), ("egress", endpoint.egress)] {
                 let mut rules = Limited::new(left);
                 let first = PolicyKey { set, ..PolicyKey::default() };
-                for (key, _) in maps.policy.range(first..).take_while(|(key, _)| key.set == set) {
+                for (key, _) in maps
+                    .policy
+                    .range(first..)
+                    .take_while(|(key, _)| key.set == set && set != PolicySet::NOT_ENFORCED)
+                {
                     let Some(rule) = live.find_rule(key)? else { continue };
                     let is_denial = rule.verdict == PolicyVerdict::Deny as u8;
                     rules.add(|| Rule {

@@ -8,7 +8,7 @@ use landbridge_bpf_loader::DatapathEvent;
 
 use super::shared::Shared;
 use super::socket_owners::{SocketOwner, SocketOwners};
-use super::{EventClock, Flow, FlowNames, policy_lookup};
+use super::{EventClock, Flow, FlowNames, is_refused_call, node_port, policy_lookup};
 use crate::datapath::view::{NameQuery, Names, NodeView};
 
 pub(crate) struct FlowResolver {
@@ -37,10 +37,18 @@ impl FlowResolver {
                 DatapathEvent::Packet(event) => {
                     query.policies.extend(policy_lookup(event));
                     query.identities.extend([event.source_identity, event.destination_identity]);
+                    if is_refused_call(event) {
+                        query.node_ports.extend(node_port(event.destination_port, event.protocol));
+                    }
                     [event.source, event.destination]
                 }
                 DatapathEvent::Socket(event) => {
-                    query.unidentified.insert(event.translation.backend.into());
+                    let client = (!event.client.is_none()).then_some(event.client);
+                    query
+                        .unidentified
+                        .extend(client.into_iter().chain([event.translation.backend]).map(IpAddr::from));
+                    query.addresses.extend(client.map(IpAddr::from));
+                    query.node_ports.extend(node_port(event.translation.service_port, event.protocol));
                     [event.translation.service, event.translation.backend]
                 }
             };
@@ -61,16 +69,23 @@ impl FlowResolver {
     }
 
     fn share(&mut self, names: Names) -> FlowNames {
-        let Names { addresses, identities, labels, policies } = names;
+        let Names { addresses, node_ports, identities, labels, policies } = names;
+        let node_ports = node_ports.into_iter().map(|(port, name)| (port, self.names.share(name))).collect();
         let addresses = addresses.into_iter().map(|(address, name)| (address, self.names.share(name)));
         let policies = policies.into_iter().map(|(lookup, answer)| (lookup, self.policies.share(answer)));
-        FlowNames { addresses: addresses.collect(), identities, labels, policies: policies.collect() }
+        FlowNames {
+            addresses: addresses.collect(),
+            node_ports,
+            identities,
+            labels,
+            policies: policies.collect(),
+        }
     }
 
     /// Finds the applications of socket events.
     async fn socket_owners(&mut self, events: &[DatapathEvent]) -> BTreeMap<u64, SocketOwner> {
         let cookies = events.iter().filter_map(|event| match event {
-            DatapathEvent::Socket(event) => Some(event.namespace),
+            DatapathEvent::Socket(event) => event.client.is_none().then_some(event.namespace),
             DatapathEvent::Packet(_) => None,
         });
         let cookies: BTreeSet<u64> = cookies.collect();

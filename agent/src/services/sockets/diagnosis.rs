@@ -54,10 +54,13 @@ impl Diagnosis {
         Ok(Self(socket))
     }
 
-    /// Lists all TCP and UDP sockets that have a peer.
-    pub(super) fn connected_sockets(&self) -> io::Result<Vec<Socket>> {
+    /// Lists all sockets of these protocols, TCP or UDP, that have a peer.
+    pub(super) fn connected_sockets(&self, protocols: &[u8]) -> io::Result<Vec<Socket>> {
         let tcp = StateFlags::all() - StateFlags::TIME_WAIT - StateFlags::CLOSE - StateFlags::LISTEN;
-        Ok([self.list(TCP, &tcp)?, self.list(UDP, &StateFlags::ESTABLISHED)?].concat())
+        let list = |protocol: &u8| {
+            self.list(*protocol, if *protocol == TCP { &tcp } else { &StateFlags::ESTABLISHED })
+        };
+        Ok(protocols.iter().map(list).collect::<io::Result<Vec<_>>>()?.concat())
     }
 
     /// Lists the local addresses and ports of all sockets that accept connections or datagrams of any sender.

@@ -29,7 +29,7 @@ use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{
     Address, Direction, Endpoint, NodeNumber, Reason, ServiceFlow, Step, TracePoint, identity,
 };
-use landbridge_bpf_verdict::{ConntrackStatus, Flow, Fragments, Scope, Translated, icmp_error::IcmpError};
+use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, Translated, icmp_error::IcmpError};
 
 use crate::config::{is_direct, overlay_interface, to_underlay};
 use crate::hooks::overlay::pass_to_node;
@@ -45,10 +45,10 @@ use crate::packet::routing::uplink_towards;
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
 use crate::packet::tunnel::TUNNEL_KEY_SET;
 use crate::packet::tunnel::{node_underlay, set_tunnel_key};
-use crate::services::nat::{Client, find_backend, reverse_dnat_external};
+use crate::services::nat::{Client, dnat_to, find_backend, has_backends_elsewhere, reverse_dnat_external};
 use crate::state::masquerade::{MasqueradeClient, Translation, masquerade_source, reverse_masquerade};
 use crate::state::metrics::count;
-use crate::state::tables::{Maps, endpoint, ipcache_entry, sender_entry};
+use crate::state::tables::{endpoint, ipcache_entry, sender_entry};
 
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;
@@ -115,7 +115,14 @@ fn dnat(ctx: &TcContext) -> Outcome {
         trace_arrival(ctx, &flow, TracePoint::FromNetwork, IN, (peer, identity::HOST));
     }
     let mut backend = ServiceFlow::default();
-    if !find_backend(&mut flow, Client::EXTERNAL, &mut backend).or_drop(IN)? {
+    let is_service = match find_backend(ctx, &mut flow, Client::EXTERNAL, &mut backend) {
+        // If other nodes have backends, a load balancer may send the client's next attempt there. kube-proxy is silent, too.
+        Err(Reason::NO_SERVICE_BACKEND) if !has_backends_elsewhere(&flow) => {
+            return drop_with_error(ctx, &flow, IcmpError::PortUnreachable, Reason::NO_SERVICE_BACKEND);
+        }
+        found => found.or_drop(IN)?,
+    };
+    if !is_service {
         // Not a service: the packet is for this node.
         return if is_tunnelled { pass_to_node(ctx, &flow, peer) } else { Ok(PASS) };
     }
@@ -125,9 +132,7 @@ fn dnat(ctx: &TcContext) -> Outcome {
     if let Some(error) = tunnel_mtu_error(ctx, &flow, ipcache_entry(&backend.address).node).or_drop(IN)? {
         return drop_with_error(ctx, &flow, error, Reason::FRAGMENTATION_NEEDED);
     }
-    // Later fragments arrive with the same addresses as this one, before translation.
-    Maps.remember_ports(&flow);
-    rewrite(ctx, &mut flow, End::Destination, &backend.address, backend.port).or_drop(IN)?;
+    dnat_to(ctx, &mut flow, &mut backend).or_drop(IN)?;
     TailCallArgs { peer, status: ConntrackStatus::default() }.write(ctx);
     tail_call(ctx, Step::ExternalPolicy, IN)
 }

@@ -1,7 +1,7 @@
 //! Programs at the tunnel interface. The VNI of a packet is the identity of its sender.
 
 use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
-use landbridge_bpf_maps::{Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity};
+use landbridge_bpf_maps::{Address, Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity};
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, icmp_error::IcmpError};
 
 use crate::config::{is_masquerading, is_of_this_node, overlay_interface};
@@ -13,6 +13,7 @@ use crate::packet::frame::{
 };
 use crate::packet::icmp_error::reply_with_error;
 use crate::packet::policy::check_endpoint;
+use crate::packet::probes::{is_probe, reply_to_probe};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
 use crate::packet::tunnel::{TUNNEL_KEY_SET, TunnelKey, node_underlay, read_tunnel_key, set_tunnel_key};
 use crate::services::nat::{forget_external_flow, reverse_dnat_external};
@@ -70,11 +71,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
             if !reply_with_error(ctx, &flow, IcmpError::TimeExceeded, Reason::TTL_EXCEEDED, IN) {
                 return Ok(DROP);
             }
-            // Back through the tunnel that the packet came from.
-            set_tunnel_key(ctx, tunnel_source, identity::REMOTE_NODE).or_drop(IN)?;
-            ctx.set_mark(TUNNEL_KEY_SET);
-            // SAFETY: the helper takes two numbers.
-            return Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32);
+            return send_back(ctx, tunnel_source);
         }
         if status.contains(ConntrackStatus::TRANSLATED) {
             TailCallArgs { peer: claimed, status }.write(ctx);
@@ -98,11 +95,25 @@ fn ingress(ctx: &TcContext) -> Outcome {
         return dropped(Reason::UNKNOWN_TARGET);
     }
     trace_arrival(ctx, &flow, TracePoint::FromOverlay, IN, (claimed, identity::HOST));
+    if claimed == identity::REMOTE_NODE && is_probe(&flow) {
+        count(Reason::FORWARDED, IN, len);
+        reply_to_probe(ctx, &flow).and_then(|()| set_host_packet(ctx)).or_drop(IN)?;
+        return send_back(ctx, tunnel_source);
+    }
     if may_be_external(&flow) {
         TailCallArgs { peer: claimed, status: ConntrackStatus::default() }.write(ctx);
         return tail_call(ctx, Step::ExternalReply, IN);
     }
     pass_to_node(ctx, &flow, claimed)
+}
+
+/// Sends a reply of this node through the tunnel that a packet came from.
+#[inline(always)]
+fn send_back(ctx: &TcContext, tunnel_source: &Address) -> Outcome {
+    set_tunnel_key(ctx, tunnel_source, identity::REMOTE_NODE).or_drop(Direction::Ingress)?;
+    ctx.set_mark(TUNNEL_KEY_SET);
+    // SAFETY: the helper takes two numbers.
+    Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32)
 }
 
 /// Passes a packet from a tunnel to this node, for its own address and not for a service.

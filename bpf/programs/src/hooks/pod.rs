@@ -25,7 +25,7 @@ use crate::packet::routing::{uplink_to_outside, uplink_towards};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
 use crate::packet::tunnel::TUNNEL_KEY_SET;
 use crate::packet::tunnel::{node_underlay, set_tunnel_key, tunnel_mtu};
-use crate::services::nat::{Client, is_for_service, reverse_dnat};
+use crate::services::nat::{Client, has_lost_backend, is_for_service, reverse_dnat};
 use crate::state::metrics::count;
 use crate::state::tables::{endpoint, ipcache_entry, is_error_of_tunnelled, opaque_zero, sender_entry};
 
@@ -91,6 +91,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     let may_be_service = !is_translated && !is_pod;
     if may_be_service
         && (destination.identity == identity::UNKNOWN || is_for_service(&mut flow, Client::pod(sender)))
+        || !is_translated && has_lost_backend(ctx, &mut flow, sender)
     {
         return tail_call(ctx, Step::PodDnat, OUT);
     }
@@ -98,7 +99,11 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     if !is_translated {
         trace_arrival(ctx, &flow, TracePoint::FromEndpoint, OUT, identities);
     }
-    let status = check_endpoint(ctx, sender, OUT, &mut flow, destination.identity).or_drop(OUT)?;
+    let status = match check_endpoint(ctx, sender, OUT, &mut flow, destination.identity) {
+        // The connection needs an alias.
+        Err(Reason::CONNECTION_CONFLICT) if !is_translated => return tail_call(ctx, Step::PodDnat, OUT),
+        status => status.or_drop(OUT)?,
+    };
     if status.contains(ConntrackStatus::TRANSLATED) {
         // The pod is the backend of an external client, which expects the service's address.
         TailCallArgs { peer: sender.identity, status }.write(ctx);

@@ -17,12 +17,11 @@ use crate::hooks::pod::drop_with_error;
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::frame::{Dropped, OrDrop, Outcome, PASS, deliver, finish, is_ttl_expired, read_packet};
 use crate::packet::icmp_error::tunnel_mtu_error;
-use crate::packet::rewrite::{End, rewrite};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
-use crate::services::nat::{self, Client, find_backend, reverse_dnat};
+use crate::services::nat::{self, Client, dnat_to, find_backend, reverse_dnat};
 use crate::state::connections::is_reply;
 use crate::state::metrics::count;
-use crate::state::tables::{Maps, endpoint, ipcache_entry};
+use crate::state::tables::{Maps, endpoint, ipcache_entry, is_unused};
 
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;
@@ -63,20 +62,23 @@ fn dnat(ctx: &TcContext) -> Outcome {
         return Ok(drop_with_error(ctx, &flow, sender, IcmpError::TimeExceeded, Reason::TTL_EXCEEDED));
     }
     let mut receiver = ServiceFlow::default();
-    if find_backend(&mut flow, Client::pod(sender), &mut receiver).or_drop(OUT)? {
+    let has_receiver = match find_backend(ctx, &mut flow, Client::pod(sender), &mut receiver) {
+        Err(Reason::NO_SERVICE_BACKEND) => None,
+        // In a service CIDR, but no service has this address and port. Replies go to a host that has such an address
+        // nevertheless.
+        Ok(false) if is_unused(&flow.destination) && !is_reply(&flow, sender) => None,
+        found => Some(found.or_drop(OUT)?),
+    };
+    let Some(has_receiver) = has_receiver else {
+        return Ok(drop_with_error(ctx, &flow, sender, IcmpError::PortUnreachable, Reason::NO_SERVICE_BACKEND));
+    };
+    if has_receiver {
         if let Some(error) =
             tunnel_mtu_error(ctx, &flow, ipcache_entry(&receiver.address).node).or_drop(OUT)?
         {
             return Ok(drop_with_error(ctx, &flow, sender, error, Reason::FRAGMENTATION_NEEDED));
         }
-        // Later fragments arrive with the same addresses as this one, before translation.
-        Maps.remember_ports(&flow);
-        rewrite(ctx, &mut flow, End::Destination, &receiver.address, receiver.port).or_drop(OUT)?;
-    } else if ipcache_entry(&flow.destination).identity == identity::UNKNOWN && !is_reply(&flow, sender) {
-        // In a service CIDR, but no service has this address and port. Replies go to a host that has such an address
-        // nevertheless.
-        let error = IcmpError::PortUnreachable;
-        return Ok(drop_with_error(ctx, &flow, sender, error, Reason::NO_SERVICE_BACKEND));
+        dnat_to(ctx, &mut flow, &mut receiver).or_drop(OUT)?;
     }
     tail_call(ctx, Step::PodToBackend, OUT)
 }

@@ -4,7 +4,7 @@
 //! ```text
 //!  connect, sendmsg:      service ─► backend; the translation is stored by the socket's cookie
 //!  recvmsg, getpeername:  backend ─► service, if this socket has such a translation
-//!  close:                 the translation of connect is removed
+//!  close:                 the translations are removed
 //! ```
 //!
 //! The maps are preallocated. Socket-local storage would be allocated in each connect, and the agent could
@@ -14,31 +14,26 @@
 
 use aya_ebpf::{
     bindings::bpf_sock_addr,
-    btf_maps::{Array, LruHashMap},
     helpers::{bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_get_socket_cookie, bpf_set_retval},
-    macros::{btf_map, cgroup_sock, cgroup_sock_addr},
+    macros::{cgroup_sock, cgroup_sock_addr},
     programs::{SockAddrContext, SockContext},
 };
 use landbridge_bpf_maps::{
-    Address, CONNECTED_LEN, ConnectedSocket, Direction, LruMap, Reason, ServiceKey, SocketPoint,
+    Address, Direction, Reason, ServiceKey, SocketPoint,
     SocketTranslation, UdpPeerKey,
 };
 use landbridge_bpf_verdict::packet::protocol;
 
 use crate::config::{has_socket_errors, is_for_host_sockets_only, namespace};
 use crate::packet::events::{trace_socket, wants_arrivals};
-use crate::services::{find_service, select_backend};
-use crate::state::metrics::{count, is_written};
-
-#[btf_map]
-static CONNECTED: Array<ConnectedSocket, { CONNECTED_LEN as usize }> = Array::new();
-// The loader sets the size.
-#[btf_map]
-static SOCKET_SERVICE: LruHashMap<u64, SocketTranslation, { 1 << 17 }> = LruHashMap::new();
-#[btf_map]
-static UDP_PEERS: LruHashMap<UdpPeerKey, SocketTranslation, { 1 << 16 }> = LruHashMap::new();
+use crate::services::sockets::{
+    connect_translation, find_session, forget_connect, forget_sessions, forget_udp_peer, store_connect, store_udp_peer, udp_peer,
+};
+use crate::services::{find_service, has_backend_of, select_backend};
+use crate::state::metrics::count;
 
 const ECONNREFUSED: i32 = 111;
+const SOCK_DGRAM: u32 = 2;
 /// Return values: allow the call, or let it fail.
 pub const PROCEED: i32 = 1;
 pub const REFUSE: i32 = 0;
@@ -95,7 +90,11 @@ pub fn getpeername6(ctx: SockAddrContext) -> i32 {
 #[cgroup_sock(sock_release)]
 pub fn sock_release(ctx: SockContext) -> i32 {
     // SAFETY: the helper takes the context.
-    forget_connect(unsafe { bpf_get_socket_cookie(ctx.sock.cast()) });
+    let (socket, kind) = unsafe { (bpf_get_socket_cookie(ctx.sock.cast()), (*ctx.sock).type_) };
+    forget_connect(socket);
+    if kind == SOCK_DGRAM {
+        forget_sessions(socket);
+    }
     PROCEED
 }
 
@@ -127,61 +126,60 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     let namespace = unsafe {
         if (*service).affinity_seconds > 0 { bpf_get_netns_cookie(ctx.sock_addr.cast()) } else { 0 }
     };
-    // All messages of a socket go to the same backend while the backends stay the same.
-    let number = if connects { random } else { (cookie.wrapping_mul(SPREAD) >> 32) as u32 };
-    let chosen = select_backend(&key, service, namespace, number, !connects);
-    // An IPv4 socket cannot connect to an IPv6 address.
-    let chosen = chosen.filter(|chosen| family == Family::V6 || chosen.address.ipv4().is_some());
-    let Some(chosen) = chosen else {
-        count(Reason::NO_SERVICE_BACKEND, Direction::Egress, 0);
-        let refused = SocketTranslation {
-            service: called.address,
-            service_port: called.port,
-            ..SocketTranslation::default()
+    let mut translation =
+        SocketTranslation { service: called.address, service_port: called.port, ..SocketTranslation::default() };
+    let is_message = !connects && protocol == protocol::UDP;
+    let session = if is_message { find_session(cookie, &mut translation) as u16 } else { 0 };
+    // Session affinity has its own rules. Each message has to renew it.
+    // SAFETY: the kernel keeps the service's entry while the program runs.
+    let may_stay = is_message && unsafe { (*service).affinity_seconds } == 0 && !translation.backend.is_none();
+    if !may_stay || has_backend_of(service, &translation) == 0 {
+        // Messages without a session go to the same backend while the backends stay the same.
+        let number = if connects { random } else { (cookie.wrapping_mul(SPREAD) >> 32) as u32 };
+        let chosen = select_backend(&key, service, namespace, number, !connects);
+        // An IPv4 socket cannot connect to an IPv6 address.
+        let Some(chosen) = chosen.filter(|chosen| family == Family::V6 || chosen.address.ipv4().is_some()) else {
+            if connects && protocol == protocol::UDP && is_of_pod() {
+                // Senders connect once. Its packets are refused until the service has a backend.
+                forget_connect(cookie);
+                return PROCEED;
+            }
+            (translation.backend, translation.backend_port) = Default::default();
+            return refuse(ctx, cookie, protocol, &translation);
         };
-        trace_socket(ctx.sock_addr, cookie, SocketPoint::BeforeForward, protocol, &refused);
-        if has_socket_errors() {
-            // SAFETY: the helper takes a number.
-            unsafe { bpf_set_retval(-ECONNREFUSED) };
-        }
-        return REFUSE;
-    };
-    #[cfg_attr(not(feature = "trial"), expect(unused_mut, reason = "an injected bug changes it"))]
-    let mut translation = SocketTranslation {
-        service: called.address,
-        backend: chosen.address,
-        service_port: called.port,
-        backend_port: chosen.port,
-    };
+        (translation.backend, translation.backend_port) = (chosen.address, chosen.port);
+    }
     #[cfg(feature = "trial")]
     if crate::trial::has_fault(landbridge_bpf_maps::InjectedFault::WrongReverseEntry) {
-        translation.service_port = chosen.port;
-    }
-    if connects && !store_connect(cookie, &translation) {
-        // If the map is full, getpeername shows the backend; everything else works.
-        is_written(LruMap::Sockets, SOCKET_SERVICE.insert(cookie, translation, 0));
+        translation.service_port = translation.backend_port;
     }
     let mut is_changed = true;
-    if !connects && protocol == protocol::UDP {
-        let key = UdpPeerKey {
-            socket_cookie: cookie,
-            address: chosen.address,
-            port: chosen.port,
-            reserved: [0; 6],
-        };
-        // Most messages repeat an entry. A lookup takes no lock, and an update does.
-        // SAFETY: entries are replaced as a whole.
-        is_changed = unsafe { UDP_PEERS.get(key) }.is_none_or(|known| *known != translation);
-        if is_changed {
-            // If the map is full, the reply shows the backend's address as its source.
-            is_written(LruMap::UdpPeers, UDP_PEERS.insert(key, translation, 0));
+    if connects {
+        store_connect(cookie, &translation);
+    } else if is_message {
+        let key = UdpPeerKey::backend(cookie, translation.backend, translation.backend_port);
+        is_changed = store_udp_peer(&key, &translation);
+        if session != 0 {
+            store_udp_peer(&UdpPeerKey::session(cookie, session), &translation);
         }
     }
     if is_changed {
         trace_socket(ctx.sock_addr, cookie, SocketPoint::AfterForward, protocol, &translation);
     }
-    SocketAddress { address: chosen.address, port: chosen.port }.write(ctx.sock_addr, family);
+    SocketAddress { address: translation.backend, port: translation.backend_port }.write(ctx.sock_addr, family);
     PROCEED
+}
+
+/// Lets the call of a service without backends fail.
+#[inline(always)]
+fn refuse(ctx: &SockAddrContext, cookie: u64, protocol: u8, called: &SocketTranslation) -> i32 {
+    count(Reason::NO_SERVICE_BACKEND, Direction::Egress, 0);
+    trace_socket(ctx.sock_addr, cookie, SocketPoint::BeforeForward, protocol, called);
+    if has_socket_errors() {
+        // SAFETY: the helper takes a number.
+        unsafe { bpf_set_retval(-ECONNREFUSED) };
+    }
+    REFUSE
 }
 
 /// Removes old translations when a socket connects or sends to an address that is no service.
@@ -192,65 +190,7 @@ fn forget_old_service(ctx: &SockAddrContext, called: &SocketAddress, protocol: u
     if connects {
         forget_connect(socket);
     } else if protocol == protocol::UDP {
-        let key = UdpPeerKey {
-            socket_cookie: socket,
-            address: called.address,
-            port: called.port,
-            reserved: [0; 6],
-        };
-        // The lookup comes first, because it takes no lock. A removal does, even if there is no entry.
-        // SAFETY: the entry is not read.
-        if unsafe { UDP_PEERS.get(key) }.is_some() {
-            let _ = UDP_PEERS.remove(key);
-        }
-    }
-}
-
-/// Stores the translation of a connect in the socket's slot. Returns false if another socket has the slot.
-///
-/// If two sockets take a slot at once, one loses its translation: getpeername then shows the backend.
-#[inline(always)]
-fn store_connect(socket: u64, service: &SocketTranslation) -> bool {
-    let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else { return false };
-    // SAFETY: the kernel keeps the memory. Readers compare the cookie, which is written last.
-    unsafe {
-        let holder = &raw mut (*slot).socket_cookie;
-        let before = holder.read_volatile();
-        if before != 0 && before != socket {
-            (*slot).overflow += 1;
-            return false;
-        }
-        holder.write_volatile(0);
-        (&raw mut (*slot).translation).write_volatile(*service);
-        holder.write_volatile(socket);
-    }
-    true
-}
-
-/// Removes the translation of a connect. For most sockets there is none, and one array lookup is enough.
-#[inline(always)]
-fn forget_connect(socket: u64) {
-    let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else { return };
-    // SAFETY: as above. If two CPUs change the counter at once, an entry may stay in the hash map until it is
-    // evicted; its cookie is never used again.
-    unsafe {
-        let holder = &raw mut (*slot).socket_cookie;
-        if holder.read_volatile() == socket {
-            holder.write_volatile(0);
-        }
-        if (*slot).overflow > 0 && SOCKET_SERVICE.remove(socket).is_ok() {
-            (*slot).overflow -= 1;
-        }
-    }
-}
-
-/// Returns the translation of a connected socket.
-#[inline(always)]
-fn connect_translation(socket: u64) -> Option<SocketTranslation> {
-    match CONNECTED.get(ConnectedSocket::index(socket)) {
-        Some(slot) if slot.socket_cookie == socket => Some(slot.translation),
-        // SAFETY: entries are replaced as a whole, and copied at once.
-        _ => unsafe { SOCKET_SERVICE.get(socket) }.copied(),
+        forget_udp_peer(&UdpPeerKey::backend(socket, called.address, called.port));
     }
 }
 
@@ -262,10 +202,7 @@ fn reverse_translate(ctx: &SockAddrContext, family: Family, is_message: bool) ->
     // SAFETY: the helper takes the context.
     let socket = unsafe { bpf_get_socket_cookie(ctx.sock_addr.cast()) };
     if is_message {
-        let key =
-            UdpPeerKey { socket_cookie: socket, address: shown.address, port: shown.port, reserved: [0; 6] };
-        // SAFETY: entries are replaced as a whole, and copied at once.
-        if let Some(translation) = unsafe { UDP_PEERS.get(key) }.copied() {
+        if let Some(translation) = udp_peer(&UdpPeerKey::backend(socket, shown.address, shown.port)).copied() {
             show_service(ctx, family, socket, &translation, is_message);
             return PROCEED;
         }

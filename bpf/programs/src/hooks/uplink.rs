@@ -2,7 +2,7 @@
 //!
 //! Traffic of the node itself passes unchanged, unless it calls an unused address of a service CIDR.
 
-use aya_ebpf::{macros::classifier, programs::TcContext};
+use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::bpf_redirect, macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity};
 use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, Scope, conntrack::may_open_connection, icmp_error::IcmpError,
@@ -16,8 +16,9 @@ use crate::packet::frame::{
     DROP, Dropped, OrDrop, Outcome, PASS, arrival_interface, deliver, finish, interface, is_ttl_expired,
     read_packet,
 };
-use crate::packet::icmp_error::reply_with_error;
+use crate::packet::icmp_error::{ErrorSource, reply_with_error, reply_with_error_from};
 use crate::packet::policy::check_endpoint;
+use crate::packet::probes::{is_probe, reply_to_probe};
 use crate::packet::rewrite::{End, rewrite};
 use crate::packet::routing::is_left_to_stack;
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
@@ -26,7 +27,7 @@ use crate::state::masquerade::{
     MasqueradeClient, Translation, masquerade_source, may_be_masquerade_reply, reverse_masquerade,
 };
 use crate::state::metrics::count;
-use crate::state::tables::{endpoint, ipcache_entry, is_error_of_tunnelled, sender_entry};
+use crate::state::tables::{endpoint, ipcache_entry, is_error_of_tunnelled, is_unused, sender_entry};
 
 const IN: Direction = Direction::Ingress;
 
@@ -125,6 +126,13 @@ fn ingress(ctx: &TcContext) -> Outcome {
     Ok(action)
 }
 
+/// Turns a packet to an unused port of a service's address into an ICMP error. Returns false if none may be sent.
+#[inline(always)]
+fn refuse(ctx: &TcContext, flow: &Flow, direction: Direction) -> bool {
+    let (error, reason) = (IcmpError::PortUnreachable, Reason::NO_SERVICE_BACKEND);
+    reply_with_error_from(ctx, flow, ErrorSource::Called, error, reason, direction)
+}
+
 /// Maps masqueraded replies back to their pod, and finds calls of services.
 #[inline(always)]
 fn to_node(ctx: &TcContext) -> Outcome {
@@ -136,6 +144,10 @@ fn to_node(ctx: &TcContext) -> Outcome {
     // For IPv6, the stack would accept the packet and forward it as the node's own.
     if sender.identity == identity::HOST {
         return spoofed;
+    }
+    if is_direct() && sender.identity == identity::REMOTE_NODE && is_probe(&flow) {
+        reply_to_probe(ctx, &flow).or_drop(IN)?;
+        return Ok(to_underlay(interface(ctx)));
     }
     if let Translation::To(client) = reverse_masquerade(&mut flow) {
         if client.endpoint_tag == 0 && endpoint(&client.address).is_none() {
@@ -154,9 +166,9 @@ fn to_node(ctx: &TcContext) -> Outcome {
         TailCallArgs { peer: identity::UNKNOWN, status: ConntrackStatus::default() }.write(ctx);
         return tail_call(ctx, Step::ExternalDnat, IN);
     }
-    if ipcache_entry(&flow.destination).identity == identity::UNKNOWN {
-        // In a service CIDR. The node would send the packet back to the gateway.
-        return Err(Dropped { reason: Reason::NO_SERVICE_BACKEND, direction: IN });
+    if is_unused(&flow.destination) {
+        // The node would send the packet back to the gateway.
+        return Ok(if refuse(ctx, &flow, IN) { to_underlay(interface(ctx)) } else { DROP });
     }
     forget_external_flow(&flow);
     // A port in the masquerading range may belong to a pod in a moment.
@@ -175,9 +187,11 @@ fn egress(ctx: &TcContext) -> Outcome {
     let Some(sender) = endpoint(&flow.source) else {
         // From the node itself, which may be the backend of an external client.
         if reverse_dnat_external(ctx, &mut flow).or_drop(OUT)?.is_none() {
-            // In a service CIDR. TCP replies pass, because the network of a client may overlap with it.
-            if may_open_connection(&flow) && ipcache_entry(&flow.destination).identity == identity::UNKNOWN {
-                return Err(Dropped { reason: Reason::NO_SERVICE_BACKEND, direction: OUT });
+            // TCP replies pass, because the network of a client may overlap with a service CIDR.
+            if may_open_connection(&flow) && is_unused(&flow.destination) {
+                // SAFETY: the helper takes two numbers.
+                let back = || unsafe { bpf_redirect(interface(ctx), BPF_F_INGRESS.into()) } as i32;
+                return Ok(if refuse(ctx, &flow, OUT) { back() } else { DROP });
             }
             cache_node_flow(ctx, &flow, generation, Hook::ToUplink);
         }

@@ -15,7 +15,7 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use landbridge_bpf_maps::{
-    Direction, Event, EventBudget, EventControl, EventKind, Reason, SocketEvent, SocketPoint,
+    Address, Direction, Event, EventBudget, EventControl, EventKind, Reason, ServiceFlow, SocketEvent, SocketPoint,
     SocketTranslation, TracePoint,
 };
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, budget, packet::tcp};
@@ -149,7 +149,7 @@ pub fn trace_socket(
     }
 }
 
-/// See [`translated`].
+/// See [`trace_socket`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn emit_socket_event(
@@ -174,7 +174,43 @@ pub extern "C" fn emit_socket_event(
         translation: *translation,
         point,
         protocol,
-        reserved: [0; 2],
+        client_port: [0; 2],
+        client: Address::default(),
+    });
+    submit(record);
+    0
+}
+
+/// Emits an event about a packet that calls a service, and gets this backend.
+#[inline(always)]
+pub fn trace_translation(flow: &Flow, backend: &ServiceFlow) {
+    if is_wanted(EventKind::Socket) {
+        emit_translation_event(flow, backend);
+    }
+}
+
+/// See [`trace_translation`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn emit_translation_event(flow: *const Flow, backend: *const ServiceFlow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow), Some(backend)) = (unsafe { flow.as_ref() }, unsafe { backend.as_ref() }) else { return 0 };
+    // SAFETY: the helper only reads the clock.
+    let time = unsafe { bpf_ktime_get_ns() };
+    let Some(mut record) = reserve::<SocketEvent>(EventKind::Socket as u8, time) else { return 0 };
+    record.write(SocketEvent {
+        time,
+        translation: SocketTranslation {
+            service: flow.destination,
+            backend: backend.address,
+            service_port: flow.destination_port,
+            backend_port: backend.port,
+        },
+        point: SocketPoint::AfterForward as u8,
+        protocol: flow.protocol,
+        client_port: flow.source_port,
+        client: flow.source,
+        ..SocketEvent::default()
     });
     submit(record);
     0

@@ -2,61 +2,33 @@
 //! comes from.
 
 use aya_ebpf::{
-    btf_maps::LruHashMap,
+    bindings::__sk_buff,
     helpers::{bpf_get_prandom_u32, bpf_ktime_get_ns},
-    macros::btf_map,
     programs::TcContext,
 };
 use landbridge_bpf_maps::{
-    Algorithm, Endpoint, LruMap, Reason, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey,
+    Algorithm, Direction, Endpoint, LruMap, Reason, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey,
 };
 use landbridge_bpf_verdict::{
-    Candidates, ConntrackStatus, Flow, Fragment, Fragments, ServiceFlows,
+    Candidates, Connections, ConntrackStatus, Flow, Fragment, Fragments, ServiceFlows,
+    conntrack::to_nanoseconds,
+    packet::protocol,
     selection::{Request, Services},
     service_nat::{
-        self, Candidate, direct_reply_key, entry_of, hairpin_address, is_hairpin_reply, reply_key,
+        self, Candidate, Direct, connection_key, direct_reply_key, entry_of, hairpin_address, is_hairpin_reply, reply_key,
         request_key, service_key,
     },
     stack::reloaded,
 };
 
+use crate::packet::events::trace_translation;
 use crate::packet::rewrite::{End, rewrite, rewrite_sender};
-use crate::services::{Maps as ServiceMaps, advance_turn, find_service, is_allowed_source, is_service};
+use crate::services::sockets::{called_service, translation_of_sender};
+use crate::services::{Maps as ServiceMaps, advance_turn, find_service, has_backend_of, is_allowed_source, is_service};
 use crate::state::connections::track_reply;
-use crate::state::metrics::is_written;
+use crate::state::owners::Slot;
+use crate::state::service_flows::forget_service_flow_global;
 use crate::state::tables::{Maps, to_result};
-
-// The loader sets the size.
-#[btf_map]
-static SERVICE_FLOWS: LruHashMap<ServiceFlowKey, ServiceFlow, { 1 << 16 }> = LruHashMap::new();
-
-impl ServiceFlows for Maps {
-    #[inline(always)]
-    fn service_flow(&self, key: &ServiceFlowKey) -> Option<ServiceFlow> {
-        // SAFETY: entries are replaced as a whole, and copied at once.
-        unsafe { SERVICE_FLOWS.get(key) }.copied()
-    }
-
-    #[inline(always)]
-    fn insert_service_flow(&self, key: &ServiceFlowKey, entry: &ServiceFlow) -> bool {
-        is_written(LruMap::ServiceFlows, SERVICE_FLOWS.insert(key, entry, 0))
-    }
-
-    #[inline(always)]
-    fn is_backend_free(&self, flow_key: &ServiceFlowKey, entry: &ServiceFlow, now: u64) -> bool {
-        is_backend_free_global(flow_key, entry, now) != 0
-    }
-
-    #[inline(always)]
-    fn has_reply_entry(&self, flow_key: &ServiceFlowKey, known: &ServiceFlow) -> bool {
-        has_reply_entry_global(flow_key, known) != 0
-    }
-
-    #[inline(always)]
-    fn store_service_flow(&self, flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> bool {
-        store_service_flow_global(flow_key, entry) != 0
-    }
-}
 
 /// Results that are no drop reasons: the backend is known; the connection is new.
 const EXISTING: u64 = 256;
@@ -103,21 +75,67 @@ pub fn is_for_service(flow: &mut Flow, client: Client) -> bool {
     is_for_service_global(flow, client.0) != 0
 }
 
-/// Returns the receiver of a packet to a service in `receiver`: the backend, or the sending pod itself. False
-/// for an ICMP error about an unknown connection.
+/// Whether a packet comes from a connected UDP socket whose backend has left the service, now or earlier. Fills in the
+/// ports of a fragment.
+#[inline(always)]
+pub fn has_lost_backend(ctx: &TcContext, flow: &mut Flow, sender: &Endpoint) -> bool {
+    flow.policy_protocol == protocol::UDP && has_lost_backend_global(ctx.skb.skb, flow, sender.tag().into()) != 0
+}
+
+/// Returns the receiver of a packet in `receiver`: the backend of a service, the sending pod itself, or the destination with
+/// an alias. False for other packets, and for an ICMP error about an unknown connection.
 ///
 /// # Errors
 /// The drop reason.
 #[inline(always)]
-pub fn find_backend(flow: &mut Flow, client: Client, receiver: &mut ServiceFlow) -> Result<bool, Reason> {
-    let mut number = find_backend_global(flow, client.0, receiver);
+pub fn find_backend(ctx: &TcContext, flow: &mut Flow, client: Client, receiver: &mut ServiceFlow) -> Result<bool, Reason> {
+    let mut number = find_backend_global(ctx.skb.skb, flow, client.0, receiver);
     if number == NEW {
-        number = assign_backend_global(flow, client.0, receiver);
+        number = assign_backend_global(ctx.skb.skb, flow, client.0, receiver);
+        if number == NEW {
+            trace_translation(flow, receiver);
+        }
+    } else if number == 0 && client.is_pod() {
+        number = find_alias_global(flow, client.0, receiver);
+    }
+    if number == NEW {
+        let is_stored = own_service_flow_global(flow, client.0, receiver) != 0
+            && store_service_flow_global(flow, client.0, receiver) != 0;
+        number = if is_stored { EXISTING } else { u64::from(Reason::CONNECTION_NOT_TRACKED.0) };
     }
     match number {
         EXISTING => Ok(true),
         reason => to_result(reason).map(|()| false),
     }
+}
+
+/// Whether the service that an external client calls has backends for clients in the mesh.
+#[inline(always)]
+pub fn has_backends_elsewhere(flow: &Flow) -> bool {
+    has_backends_elsewhere_global(flow) != 0
+}
+
+/// Sets the receiver of [`find_backend`] as the destination of a packet.
+///
+/// # Errors
+/// [`Reason::WRITE_FAILED`] if the packet cannot be changed.
+#[inline(always)]
+pub fn dnat_to(ctx: &TcContext, flow: &mut Flow, receiver: &mut ServiceFlow) -> Result<(), Reason> {
+    // Later fragments arrive with the same addresses as this one, before translation.
+    Maps.remember_ports(flow);
+    rewrite(ctx, flow, End::Destination, &receiver.address, receiver.port)?;
+    rewrite_client_port(ctx, flow, End::Source, receiver)
+}
+
+/// Replaces the client's port by its alias, or the reverse, if the connection has one. Overwrites the address in `entry`,
+/// because the stack has no room for a copy.
+#[inline(always)]
+fn rewrite_client_port(ctx: &TcContext, flow: &mut Flow, client: End, entry: &mut ServiceFlow) -> Result<(), Reason> {
+    if entry.client_port == ServiceFlow::SAME_PORT {
+        return Ok(());
+    }
+    entry.address = if client == End::Source { flow.origin } else { flow.destination };
+    rewrite(ctx, flow, client, &entry.address, entry.client_port)
 }
 
 /// Replaces the source of a reply, a backend, by the service that the pod called.
@@ -128,7 +146,8 @@ pub fn find_backend(flow: &mut Flow, client: Client, receiver: &mut ServiceFlow)
 pub fn reverse_dnat(ctx: &TcContext, flow: &mut Flow, receiver: &Endpoint) -> Result<(), Reason> {
     let mut service = ServiceFlow::default();
     to_result(reverse_dnat_global(flow, Client::pod(receiver).0, &mut service))?;
-    rewrite(ctx, flow, End::Source, &service.address, service.port)
+    rewrite(ctx, flow, End::Source, &service.address, service.port)?;
+    rewrite_client_port(ctx, flow, End::Destination, &mut service)
 }
 
 /// The same for a reply to an external client. Returns what the reply is to its connection, or `None` if the
@@ -146,6 +165,7 @@ pub fn reverse_dnat_external(ctx: &TcContext, flow: &mut Flow) -> Result<Option<
     Maps.remember_ports(flow);
     let status = track_reply(flow);
     rewrite_sender(ctx, flow, &service.address, service.port)?;
+    rewrite_client_port(ctx, flow, End::Destination, &mut service)?;
     Ok(Some(status))
 }
 
@@ -161,7 +181,7 @@ pub fn forget_external_flow(flow: &Flow) {
     let answers = direct_reply_key(flow, Client::EXTERNAL.tag());
     // The lookup comes first, because it takes no lock. A removal does, even if there is no entry.
     if Maps.service_flow(&answers).is_some() {
-        let _ = SERVICE_FLOWS.remove(&answers);
+        Maps.remove_service_flow(&answers);
     }
 }
 
@@ -195,12 +215,47 @@ pub extern "C" fn is_for_service_global(flow: *mut Flow, client: u32) -> u64 {
     is_service(&mut client.service_key(&request_key(flow, client.tag())))
 }
 
+/// See [`has_lost_backend`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, tag: u32) -> u64 {
+    // SAFETY: null or valid (see `tables`), and not aliased.
+    let Some(flow) = (unsafe { flow.as_mut() }) else { return 0 };
+    if Maps.fill_in_ports(flow).is_err() {
+        return 0;
+    }
+    let Some(socket) = translation_of_sender(skb, flow) else { return 0 };
+    let Some(service) = find_service(&mut called_service(socket)) else { return 0 };
+    let has_moved = || Maps.service_flow(&request_key(reloaded(flow), tag as u16)).is_some();
+    u64::from(has_backend_of(service, socket) == 0 || has_moved())
+}
+
+/// Returns the service with a key, see [`find_service`], or else the one that the socket of a pod's packet has called.
+#[inline(always)]
+fn find_called(skb: *mut __sk_buff, flow: &Flow, client: Client, key: &mut ServiceKey) -> Option<*mut ServiceEntry> {
+    find_service(key).or_else(|| {
+        let has_socket = client.is_pod() && key_of_socket_global(skb, flow, key) != 0;
+        if has_socket { find_service(key) } else { None }
+    })
+}
+
+/// Replaces `key` by that of the service that the socket of a packet has called. Returns 0 if there is none.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn key_of_socket_global(skb: *mut __sk_buff, flow: *const Flow, key: *mut ServiceKey) -> u64 {
+    // SAFETY: null or valid (see `tables`), and the caller lends the key.
+    let (Some(flow), Some(key)) = (unsafe { flow.as_ref() }, unsafe { key.as_mut() }) else { return 0 };
+    let Some(socket) = translation_of_sender(skb, flow) else { return 0 };
+    *key = called_service(socket);
+    1
+}
+
 /// See [`find_backend`]: for existing connections.
 ///
 /// Each packet is checked against the allowed sources, so that a change of them ends running connections.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn find_backend_global(flow: *mut Flow, client: u32, receiver: *mut ServiceFlow) -> u64 {
+pub extern "C" fn find_backend_global(skb: *mut __sk_buff, flow: *mut Flow, client: u32, receiver: *mut ServiceFlow) -> u64 {
     let client = Client(client);
     // SAFETY: null or valid (see `tables`), and not aliased.
     let (Some(flow), Some(found)) = (unsafe { flow.as_mut() }, unsafe { receiver.as_mut() }) else {
@@ -216,7 +271,7 @@ pub extern "C" fn find_backend_global(flow: *mut Flow, client: u32, receiver: *m
     let flow_key = request_key(flow, client.tag());
     let flow_key = reloaded(&flow_key);
     let mut key = client.service_key(flow_key);
-    let Some(service) = find_service(&mut key) else { return 0 };
+    let Some(service) = find_called(skb, flow, client, &mut key) else { return 0 };
     // SAFETY: the kernel keeps the entry while the program runs.
     let (number, is_restricted) = unsafe { ((*service).service, (*service).is_restricted) };
     if is_restricted != 0 && is_allowed_source(number, &flow_key.client) == 0 {
@@ -237,7 +292,7 @@ pub extern "C" fn find_backend_global(flow: *mut Flow, client: u32, receiver: *m
 /// See [`find_backend`]: for new connections.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn assign_backend_global(flow: *const Flow, client: u32, receiver: *mut ServiceFlow) -> u64 {
+pub extern "C" fn assign_backend_global(skb: *mut __sk_buff, flow: *const Flow, client: u32, receiver: *mut ServiceFlow) -> u64 {
     let client = Client(client);
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
     let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
@@ -246,7 +301,7 @@ pub extern "C" fn assign_backend_global(flow: *const Flow, client: u32, receiver
     let flow_key = request_key(flow, client.tag());
     let flow_key = reloaded(&flow_key);
     let mut key = client.service_key(flow_key);
-    let Some(service) = find_service(&mut key) else { return 0 };
+    let Some(service) = find_called(skb, flow, client, &mut key) else { return 0 };
     // SAFETY: the helper only reads the clock.
     let now = unsafe { bpf_ktime_get_ns() };
     let backends = ServiceBackends { service, key: &key, flow_key };
@@ -256,10 +311,42 @@ pub extern "C" fn assign_backend_global(flow: *const Flow, client: u32, receiver
             if is_new && unsafe { (*service).algorithm } == Algorithm::RoundRobin as u8 {
                 advance_turn(service);
             }
-            EXISTING
+            NEW
         }
         Err(reason) => u64::from(reason.0),
     }
+}
+
+/// See [`has_backends_elsewhere`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn has_backends_elsewhere_global(flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let service = find_service(&mut service_key(&request_key(flow, 0), ServiceKey::INTERNAL));
+    // SAFETY: the kernel keeps the entry while the program runs.
+    u64::from(service.is_some_and(|service| unsafe { (*service).backend_count } > 0))
+}
+
+/// See [`find_backend`]: for direct connections of pods.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn find_alias_global(flow: *const Flow, client: u32, receiver: *mut ServiceFlow) -> u64 {
+    // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
+    let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
+        return 0;
+    };
+    let (tag, now) = (Client(client).tag(), to_nanoseconds(flow.time));
+    if flow.is_error() || !Maps.needs_alias(&flow.connection(Direction::Egress, tag), now) {
+        return 0;
+    }
+    let flow_key = request_key(reloaded(flow), tag);
+    let flow_key = reloaded(&flow_key);
+    if service_nat::existing_backend(&Maps, &Direct(flow_key), flow, flow_key, now, found) {
+        return EXISTING;
+    }
+    service_nat::assign_backend(&Maps, &Direct(flow_key), flow_key, now, found)
+        .map_or_else(|reason| reason.0.into(), |_| NEW)
 }
 
 /// A service of the kernel's maps, and the connection that needs a backend.
@@ -285,12 +372,6 @@ impl Candidates for ServiceBackends<'_> {
     #[inline(always)]
     fn has(&self, entry: &ServiceFlow) -> bool {
         has_backend_global(self.service, entry) != 0
-    }
-
-    #[inline(always)]
-    fn is_empty(&self) -> bool {
-        // SAFETY: as above.
-        unsafe { (*self.service).backend_count == 0 }
     }
 }
 
@@ -335,44 +416,31 @@ pub extern "C" fn has_backend_global(service: *const ServiceEntry, entry: *const
     u64::from(service_nat::has_backend(&ServiceMaps, service, entry))
 }
 
-/// See [`ServiceFlows::is_backend_free`].
+/// Makes room for the entries of a new connection. Returns 0 if there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn is_backend_free_global(
-    flow_key: *const ServiceFlowKey,
-    entry: *const ServiceFlow,
-    now: u64,
-) -> u64 {
+pub extern "C" fn own_service_flow_global(flow: *const Flow, client: u32, entry: *const ServiceFlow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() }) else {
-        return 0;
-    };
-    u64::from(service_nat::is_backend_free(&Maps, flow_key, entry, now))
+    let (Some(flow), Some(entry)) = (unsafe { flow.as_ref() }, unsafe { entry.as_ref() }) else { return 0 };
+    let connection = || connection_key(&request_key(reloaded(flow), Client(client).tag()), reloaded(entry));
+    if forget_service_flow_global(&connection()) != 0 {
+        // An earlier connection had the same ports, and has left its slot.
+        return 1;
+    }
+    let Some(slot) = Slot::find(LruMap::ServiceFlows, flow.time) else { return 0 };
+    forget_service_flow_global(slot.connection());
+    slot.take(connection(), flow.time);
+    1
 }
 
-/// See [`ServiceFlows::has_reply_entry`].
+/// See [`service_nat::store_service_flow`]. Returns 0 if the map is full.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn has_reply_entry_global(flow_key: *const ServiceFlowKey, known: *const ServiceFlow) -> u64 {
+pub extern "C" fn store_service_flow_global(flow: *const Flow, client: u32, entry: *const ServiceFlow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow_key), Some(known)) = (unsafe { flow_key.as_ref() }, unsafe { known.as_ref() }) else {
-        return 0;
-    };
-    u64::from(service_nat::has_reply_entry(&Maps, flow_key, known))
-}
-
-/// See [`ServiceFlows::store_service_flow`]. Returns 0 if the map is full.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn store_service_flow_global(
-    flow_key: *const ServiceFlowKey,
-    entry: *const ServiceFlow,
-) -> u64 {
-    // SAFETY: null or valid, see `tables`.
-    let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() }) else {
-        return 0;
-    };
-    u64::from(service_nat::store_service_flow(&Maps, flow_key, entry))
+    let (Some(flow), Some(entry)) = (unsafe { flow.as_ref() }, unsafe { entry.as_ref() }) else { return 0 };
+    let flow_key = request_key(flow, Client(client).tag());
+    u64::from(service_nat::store_service_flow(&Maps, reloaded(&flow_key), entry))
 }
 
 /// See [`reverse_dnat`].

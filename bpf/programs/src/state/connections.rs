@@ -15,11 +15,11 @@ use landbridge_bpf_maps::{
 use landbridge_bpf_verdict::{
     Connections, ConntrackStatus, Flow, Fragment, Fragments,
     connection_table::{self, FINGERPRINT, Group, Location, locate, side_hash},
-    conntrack::{Lifetimes, is_alive, new_entry, reply_flags, to_nanoseconds, visible_flags},
-    fragment,
+    conntrack::{Lifetimes, coarse_time, is_alive, new_entry, reply_flags, to_nanoseconds, visible_flags},
+    fragment, service_nat,
 };
 
-use crate::state::metrics::is_written;
+use crate::state::metrics::{count_no_room, is_written};
 use crate::state::tables::{Maps, to_result};
 
 // The loader sets the size.
@@ -270,6 +270,11 @@ impl Connections for Maps {
     }
 
     #[inline(always)]
+    fn needs_alias(&self, key: &ConnectionKey, now: u64) -> bool {
+        service_nat::needs_alias(self, key, now)
+    }
+
+    #[inline(always)]
     fn connection_flags(&self, key: &ConnectionKey, now: u64) -> Option<u32> {
         match connection_flags_global(locate_connection(key), now) {
             UNKNOWN => None,
@@ -364,7 +369,26 @@ pub extern "C" fn create_connection_global(
     let Some(Found { group, fingerprint, slot, .. }) = Found::of(found) else { return 0 };
     let Some(slots) = Slots::of(group) else { return 0 };
     let entry = new_entry(key.protocol, peer, flags, now);
-    u64::from(connection_table::insert(&slots, slot, key, fingerprint, &entry, now))
+    let Some(before) = connection_table::insert(&slots, slot, key, fingerprint, &entry, now) else { return 0 };
+    if connection_table::has_evicted(before, fingerprint, now) {
+        count_no_room(LruMap::Connections);
+    }
+    1
+}
+
+/// Returns how long a connection lives without further packets, in the unit of [`coarse_time`]; 0 if there is none.
+#[inline(always)]
+pub fn remaining_lifetime(key: &ConnectionKey, now: u64) -> u32 {
+    (expiry_global(locate_connection(key)) as u32).saturating_sub(coarse_time(now))
+}
+
+/// Returns when a connection expires; 0 if there is none.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn expiry_global(found: u64) -> u64 {
+    let Some(found) = Found::of(found) else { return 0 };
+    let Some((slots, slot)) = found.slot() else { return 0 };
+    connection_table::read_slot(&slots, slot, found.fingerprint).map_or(0, |entry| entry.expires_at.into())
 }
 
 /// See [`Connections::update_connection`].

@@ -6,7 +6,7 @@ use aya_ebpf::{
     helpers::{bpf_get_prandom_u32, bpf_ktime_get_ns},
     macros::btf_map,
 };
-use landbridge_bpf_maps::{Address, LruMap, MasqueradeEntry, MasqueradeKey, Reason};
+use landbridge_bpf_maps::{Address, ConnectionKey, Direction, LruMap, MasqueradeEntry, MasqueradeKey, Reason};
 use landbridge_bpf_verdict::{
     Flow, Fragment, Fragments, MasqueradeMappings,
     conntrack::to_nanoseconds,
@@ -15,6 +15,7 @@ use landbridge_bpf_verdict::{
 
 use crate::config::{self, masquerade_address, masquerade_ports, router_of, uplink_number};
 use crate::state::metrics::is_written;
+use crate::state::owners::Slot;
 use crate::state::tables::Maps;
 
 const BPF_ANY: u64 = 0;
@@ -44,6 +45,11 @@ impl MasqueradeMappings for Maps {
     #[inline(always)]
     fn replace_mapping(&self, key: &MasqueradeKey, entry: &MasqueradeEntry) -> bool {
         is_written(LruMap::Masquerade, MASQUERADE.insert(key, entry, BPF_ANY))
+    }
+
+    #[inline(always)]
+    fn remove_mapping(&self, key: &MasqueradeKey) {
+        let _ = MASQUERADE.remove(key);
     }
 
     #[inline(always)]
@@ -110,7 +116,10 @@ pub fn masquerade_source(flow: &mut Flow, client: MasqueradeClient) -> Result<Tr
     let mut source = MasqueradeEntry::default();
     let mut number = find_mapping_global(flow, client.0, &mut source);
     if number == NEW {
-        number = create_mapping_global(flow, client.0, &mut source);
+        number = match own_mapping_global(flow, client.0) {
+            0 => create_mapping_global(flow, client.0, &mut source),
+            reason => reason,
+        };
     }
     match number {
         0 => Ok(Translation::None),
@@ -180,6 +189,31 @@ pub extern "C" fn find_mapping_global(flow: *mut Flow, client: u32, result: *mut
         None if masquerade::keeps_source(&Maps, flow, client.tag(), to_nanoseconds(flow.time)) => 0,
         None => NEW,
     }
+}
+
+/// Makes room for the entries of a new connection. Returns 0, or a drop reason.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn own_mapping_global(flow: *const Flow, client: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(slot) = Slot::find(LruMap::Masquerade, flow.time) else {
+        return u64::from(Reason::CONNECTION_NOT_TRACKED.0);
+    };
+    forget_mapping_global(slot.connection());
+    slot.take(flow.connection(Direction::Egress, MasqueradeClient(client).tag()), flow.time);
+    0
+}
+
+/// See [`masquerade::forget_mapping`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn forget_mapping_global(connection: *const ConnectionKey) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    if let Some(connection) = unsafe { connection.as_ref() } {
+        masquerade::forget_mapping(&Maps, connection);
+    }
+    0
 }
 
 /// See [`masquerade_source`]: for new connections.

@@ -26,11 +26,17 @@ pub fn count(reason: Reason, direction: Direction, len: u32) {
 /// Returns whether an entry was written; counts a failure.
 #[inline(always)]
 pub fn is_written(map: LruMap, outcome: Result<(), i32>) -> bool {
-    if outcome.is_err()
-        && let Some(count) = UNWRITTEN.get_ptr_mut(map as u32)
-    {
+    if outcome.is_err() {
+        count_no_room(map);
+    }
+    outcome.is_ok()
+}
+
+/// Counts an entry that a map had no room for: a new one, or an evicted one that was in use.
+#[inline(always)]
+pub fn count_no_room(map: LruMap) {
+    if let Some(count) = UNWRITTEN.get_ptr_mut(map as u32) {
         // SAFETY: as above.
         unsafe { *count += 1 };
     }
-    outcome.is_ok()
 }

@@ -271,3 +271,9 @@ pub fn to_result(number: u64) -> Result<(), Reason> {
 pub fn check_sender(source: &Address, tunnel_source: &Address, claimed: u32) -> Result<(), Reason> {
     to_result(check_sender_global(source, tunnel_source, claimed))
 }
+
+/// Whether only services may have an address: it is in a service CIDR, or announced for a load balancer.
+#[inline(always)]
+pub fn is_unused(address: &Address) -> bool {
+    ipcache_entry(address).identity == identity::UNKNOWN
+}

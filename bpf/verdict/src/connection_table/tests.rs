@@ -48,7 +48,7 @@ impl Table {
 
     fn insert(&self, key: &ConnectionKey, entry: &ConnectionEntry, now: u64) -> bool {
         let (group, fingerprint) = self.of(key);
-        insert(&group, find_fingerprint(&group, fingerprint), key, fingerprint, entry, now)
+        insert(&group, find_fingerprint(&group, fingerprint), key, fingerprint, entry, now).is_some()
     }
 
     fn update(&self, key: &ConnectionKey, flags: u32, now: u64) -> Option<UpdatedEntry> {

@@ -119,6 +119,13 @@ impl Flow {
         self.icmp_kind == IcmpKind::REQUEST
     }
 
+    /// Whether the packet is a whole echo request. Those with the identifier 0 are notices for the agent.
+    #[inline(always)]
+    pub fn may_be_probe(&self) -> bool {
+        let is_echo = matches!(self.policy_port, [0, 8 | 128]);
+        self.is_request() && is_echo && self.fragment == Fragment::WHOLE && self.source_port != [0; 2]
+    }
+
     /// Whether the destination port is in the range of `NodePorts`, see [`ServiceKey::NODE_PORT`].
     #[inline(always)]
     pub fn is_for_node_port(&self) -> bool {

@@ -1,6 +1,6 @@
 use core::cell::{Cell, RefCell};
 use std::boxed::Box;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::vec::Vec;
 
 use landbridge_bpf_maps::{AffinityEntry, AffinityKey, Endpoint};
@@ -111,13 +111,41 @@ impl Candidates for Service {
     fn has(&self, entry: &ServiceFlow) -> bool {
         has_backend(self, &self.entry, entry)
     }
-
-    fn is_empty(&self) -> bool {
-        self.entry.backend_count == 0
-    }
 }
 
-/// Sends a packet from the client to the service. Returns the backend's address.
+/// An address and a port.
+type End = (Address, [u8; 2]);
+
+/// Sends a packet of the client. Returns its source port and its destination afterwards.
+fn translate(
+    tables: &Tables,
+    to: &impl Candidates,
+    mut packet: Flow,
+    now: u64,
+) -> Result<([u8; 2], Address), Reason> {
+    let candidate = backend_for(tables, to, &packet, &request_key(&packet, POD.tag()), now)?;
+    let served = candidate.expect("not an ICMP error").entry;
+    (packet.destination, packet.source_port) = (served.address, served.client_port_or(packet.source_port));
+    (packet.destination_port, packet.policy_port) = (served.port, served.port);
+    packet.translated = Translated::FOR_POD;
+    admit(tables, &POD, Direction::Egress, &mut packet, 2, now, 16)?;
+    Ok((packet.source_port, served.address))
+}
+
+/// Sends a packet from the client to the service. Returns the port that the backend sees, and its address.
+fn call(
+    tables: &Tables,
+    service: &Service,
+    port: [u8; 2],
+    flags: u8,
+    seconds: u64,
+) -> Result<([u8; 2], Address), Reason> {
+    let packet = flow((CLIENT, port), (service.key.address, service.key.port), service.key.protocol, flags);
+    service.flow_key.set(request_key(&packet, POD.tag()));
+    translate(tables, service, packet, seconds * SECOND)
+}
+
+/// Like [`call`], but returns only the backend's address.
 fn send(
     tables: &Tables,
     service: &Service,
@@ -125,28 +153,41 @@ fn send(
     flags: u8,
     seconds: u64,
 ) -> Result<Address, Reason> {
-    let mut packet =
-        flow((CLIENT, port), (service.key.address, service.key.port), service.key.protocol, flags);
-    service.flow_key.set(request_key(&packet, POD.tag()));
-    let now = seconds * SECOND;
-    let candidate = backend_for(tables, service, &packet, &service.flow_key.get(), now)?;
-    let served = candidate.expect("not an ICMP error").entry;
-    packet.destination = served.address;
-    (packet.destination_port, packet.policy_port) = (served.port, served.port);
-    packet.translated = Translated::FOR_POD;
-    admit(tables, &POD, Direction::Egress, &mut packet, 2, now, 16)?;
-    Ok(served.address)
+    call(tables, service, port, flags, seconds).map(|(_, backend)| backend)
 }
 
-/// Sends a reply of a backend. Returns the source address that the client sees.
-fn reply(tables: &Tables, from: Address, port: [u8; 2], protocol: u8, flags: u8, seconds: u64) -> Address {
+/// Like [`call`], to the address of a backend.
+fn call_directly(
+    tables: &Tables,
+    to: Address,
+    port: [u8; 2],
+    protocol: u8,
+    flags: u8,
+    seconds: u64,
+) -> Result<([u8; 2], Address), Reason> {
+    let (mut packet, now) = (flow((CLIENT, port), (to, PORT), protocol, flags), seconds * SECOND);
+    match admit(tables, &POD, Direction::Egress, &mut packet, 2, now, 16) {
+        Err(Reason::CONNECTION_CONFLICT) => {
+            translate(tables, &Direct(&request_key(&packet, POD.tag())), packet, now)
+        }
+        status => status.map(|_| (port, to)),
+    }
+}
+
+/// Sends a reply of a backend to a port. Returns the source address and the destination port that the client sees.
+fn answer(tables: &Tables, (from, port): End, protocol: u8, flags: u8, seconds: u64) -> End {
     let mut packet = flow((from, PORT), (CLIENT, port), protocol, flags);
     let status = admit(tables, &POD, Direction::Ingress, &mut packet, 2, seconds * SECOND, 16);
     if !status.unwrap().contains(ConntrackStatus::REPLY.union(ConntrackStatus::TRANSLATED)) {
-        return from;
+        return (from, port);
     }
     let found = tables.service_flow(&reply_key(&packet, packet.destination, POD.tag()));
-    found.map_or(from, |found| found.address)
+    found.map_or((from, port), |found| (found.address, found.client_port_or(port)))
+}
+
+/// Like [`answer`], but returns only the address.
+fn reply(tables: &Tables, from: Address, port: [u8; 2], protocol: u8, flags: u8, seconds: u64) -> Address {
+    answer(tables, (from, port), protocol, flags, seconds).0
 }
 
 #[test]
@@ -190,42 +231,79 @@ fn a_new_connection_on_a_used_port_gets_a_backend_that_exists() {
 }
 
 #[test]
-fn connections_that_would_look_the_same_get_different_backends() {
-    let tables = Tables::default();
-    let of = |last| Service::new(key(last), &[ONE, TWO]);
-    assert_eq!(send(&tables, &of(1), [1, 1], tcp::SYN, 1), Ok(ONE));
-    assert_eq!(send(&tables, &of(2), [1, 1], tcp::SYN, 1), Ok(TWO));
-    assert_eq!(send(&tables, &of(3), [1, 1], tcp::SYN, 1), Err(Reason::CONNECTION_CONFLICT));
-    assert_eq!(send(&tables, &of(1), [1, 1], tcp::ACK, 2), Ok(ONE), "both continue");
-    assert_eq!(reply(&tables, TWO, [1, 1], 6, tcp::ACK, 2), key(2).address);
-    // A closed connection is not in the way.
-    send(&tables, &of(1), [1, 1], tcp::RST, 2).unwrap();
-    assert_eq!(send(&tables, &of(3), [1, 1], tcp::SYN, 3), Ok(ONE));
-    assert_eq!(reply(&tables, ONE, [1, 1], 6, tcp::ACK, 3), key(3).address);
-    // A direct connection to the backend is in the way, too.
-    let mut direct = flow((CLIENT, [1, 9]), (ONE, PORT), protocol::TCP, tcp::SYN);
-    admit(&tables, &POD, Direction::Egress, &mut direct, 2, SECOND, 16).unwrap();
-    assert_eq!(send(&tables, &of(1), [1, 9], tcp::SYN, 2), Ok(TWO));
-    assert_eq!(reply(&tables, ONE, [1, 9], 6, tcp::ACK, 3), ONE);
-}
-
-#[test]
-fn udp_replies_come_from_the_address_that_the_client_used_last() {
-    let tables = Tables::default();
-    let of = |last| Service::new(ServiceKey { protocol: protocol::UDP, ..key(last) }, &[ONE]);
-    let mut direct = flow((CLIENT, [1, 1]), (ONE, PORT), protocol::UDP, 0);
-    for round in 0..3 {
-        for last in [1, 2] {
-            assert_eq!(send(&tables, &of(last), [1, 1], 0, round), Ok(ONE));
-            assert_eq!(reply(&tables, ONE, [1, 1], 17, 0, round), key(last).address);
+fn connections_that_would_look_the_same_get_different_ports() {
+    const OWN: [u8; 2] = [1, 1];
+    // 0 stands for the address of the backend.
+    for (protocol, first, later) in [(protocol::TCP, tcp::SYN, tcp::ACK), (protocol::UDP, 0, 0)] {
+        for order in [[1, 2, 0], [1, 0, 2], [0, 1, 2]] {
+            let tables = Tables::default();
+            let send = |to, flags, now| match to {
+                0 => call_directly(&tables, ONE, OWN, protocol, flags, now),
+                _ => {
+                    call(&tables, &Service::new(ServiceKey { protocol, ..key(to) }, &[ONE]), OWN, flags, now)
+                }
+            };
+            let [a, b, c] = order.map(|to| send(to, first, 1).unwrap().0);
+            assert!(a == OWN && a != b && b != c && a != c, "{order:?}");
+            let check = |connections: &[(u8, [u8; 2])], now| {
+                for (to, port) in connections.iter().copied() {
+                    let called = if to == 0 { ONE } else { key(to).address };
+                    assert_eq!(
+                        answer(&tables, (ONE, port), protocol, later, now),
+                        (called, OWN),
+                        "{order:?}"
+                    );
+                    assert_eq!(send(to, later, now), Ok((port, ONE)), "{order:?}");
+                }
+            };
+            let connections = [(order[0], a), (order[1], b), (order[2], c)];
+            check(&connections, 2);
+            // An alias outlives the connection that was in the way.
+            send(order[0], if protocol == protocol::TCP { tcp::RST } else { 0 }, 2).unwrap();
+            for now in [50, 100] {
+                check(&connections[1..], now);
+            }
         }
-        admit(&tables, &POD, Direction::Egress, &mut direct, 2, round * SECOND, 16).unwrap();
-        assert_eq!(reply(&tables, ONE, [1, 1], 17, 0, round), ONE);
     }
 }
 
 #[test]
-fn udp_clients_leave_a_removed_backend_if_there_are_others() {
+fn a_closed_connection_is_not_in_the_way_and_leaves_no_entry() {
+    let tables = Tables::default();
+    for last in 1..10 {
+        let service = Service::new(key(last), &[ONE]);
+        assert_eq!(call(&tables, &service, [1, 1], tcp::SYN, 1), Ok(([1, 1], ONE)));
+        assert_eq!(reply(&tables, ONE, [1, 1], 6, tcp::RST, 1), key(last).address);
+        assert_eq!(tables.service_flows.borrow().len(), 2);
+    }
+}
+
+#[test]
+fn sctp_associations_that_would_look_the_same_get_different_backends() {
+    let tables = Tables::default();
+    let of = |last| Service::new(ServiceKey { protocol: protocol::SCTP, ..key(last) }, &[ONE, TWO]);
+    assert_eq!(call(&tables, &of(1), [1, 1], SCTP_INIT, 1), Ok(([1, 1], ONE)));
+    assert_eq!(call(&tables, &of(2), [1, 1], SCTP_INIT, 1), Ok(([1, 1], TWO)));
+}
+
+#[test]
+fn a_connection_that_is_forgotten_takes_only_its_own_entries() {
+    let tables = Tables::default();
+    let of = |backend| Service::new(ServiceKey { protocol: protocol::UDP, ..SERVICE }, &[backend]);
+    let connection = |backend| {
+        flow((CLIENT, [1, 1]), (backend, PORT), protocol::UDP, 0).connection(Direction::Egress, POD.tag())
+    };
+    for backend in [ONE, TWO] {
+        assert_eq!(send(&tables, &of(backend), [1, 1], 0, 1), Ok(backend));
+    }
+    for (backend, left) in [(ONE, 2), (TWO, 0)] {
+        assert!(forget_service_flow(&tables, &connection(backend)));
+        assert_eq!(tables.service_flows.borrow().len(), left);
+    }
+}
+
+#[test]
+fn udp_clients_leave_a_removed_backend() {
     let tables = Tables::default();
     let key = ServiceKey { protocol: protocol::UDP, ..SERVICE };
     let backends: Vec<Address> = (1..=40).map(|last| v4([10, 1, 2, last])).collect();
@@ -234,12 +312,30 @@ fn udp_clients_leave_a_removed_backend_if_there_are_others() {
     let mine = backends[20];
     assert_eq!(send(&tables, &all, [1, 1], 0, 1), Ok(mine));
     // The index of the backend changes when others are added and removed.
-    for there in [&backends[..21], &backends[20..], &backends[10..30], &[mine], &[]] {
+    for there in [&backends[..21], &backends[20..], &backends[10..30], &[mine]] {
         assert_eq!(send(&tables, &Service::new(key, there), [1, 1], 0, 2), Ok(mine), "{there:?}");
     }
     assert_eq!(send(&tables, &Service::new(key, &backends[21..]), [1, 1], 0, 3), Ok(backends[21]));
     assert_eq!(reply(&tables, backends[21], [1, 1], 17, 0, 3), key.address);
     assert_eq!(send(&tables, &all, [1, 1], 0, 4), Ok(backends[21]), "it does not move back");
+    assert_eq!(send(&tables, &Service::new(key, &[]), [1, 1], 0, 5), Err(Reason::NO_SERVICE_BACKEND));
+}
+
+#[test]
+fn a_backend_is_found_without_its_position() {
+    let in_order: Vec<Address> = (1..=100).map(|last| v4([10, 1, 2, 2 * last])).collect();
+    let reversed: Vec<Address> = in_order.iter().rev().copied().collect();
+    for (backends, affinity_seconds) in [(&in_order, 0), (&reversed, 60)] {
+        let mut service = Service::new(SERVICE, backends);
+        service.entry.affinity_seconds = affinity_seconds;
+        for last in 0..=255 {
+            let wanted = ServiceFlow { address: v4([10, 1, 2, last]), port: PORT, ..ServiceFlow::default() };
+            assert_eq!(
+                has_backend_anywhere(&service, &service.entry, &wanted),
+                backends.contains(&wanted.address)
+            );
+        }
+    }
 }
 
 #[test]
@@ -344,7 +440,7 @@ proptest! {
     ) {
         let tables = Tables::default();
         let mut now = 1;
-        let mut open: BTreeMap<(u8, u8), Address> = BTreeMap::new();
+        let mut open: BTreeMap<(u8, u8), ([u8; 2], Address)> = BTreeMap::new();
         for (port, to, closes, waits, backends, turn) in sent {
             now += waits;
             let backends: Vec<Address> = (0..=backends).map(|last| v4([10, 1, 2, last])).collect();
@@ -355,33 +451,22 @@ proptest! {
                 (true, false) => (tcp::ACK, false),
                 (true, true) => (tcp::RST, true),
             };
-            match send(&tables, &service, [9, port], flags, now) {
-                Ok(backend) => {
-                    match open.get(&(port, to)) {
-                        Some(before) => prop_assert_eq!(*before, backend, "the backend changed"),
-                        None => prop_assert!(backends.contains(&backend), "the backend does not exist"),
-                    }
-                    if closes {
-                        open.remove(&(port, to));
-                    } else {
-                        // The second reply establishes the connection.
-                        for _ in 0..2 {
-                            let from = reply(&tables, backend, [9, port], 6, tcp::ACK, now);
-                            prop_assert_eq!(from, key(to).address);
-                        }
-                        open.insert((port, to), backend);
-                    }
-                }
-                Err(reason) => {
-                    prop_assert_eq!(reason, Reason::CONNECTION_CONFLICT);
-                    prop_assert!(!open.contains_key(&(port, to)), "an existing connection was refused");
-                }
+            let at_backend @ (seen_port, backend) = call(&tables, &service, [9, port], flags, now).unwrap();
+            match open.get(&(port, to)) {
+                Some(before) => prop_assert_eq!(*before, at_backend, "the backend or the port changed"),
+                None => prop_assert!(backends.contains(&backend), "the backend does not exist"),
             }
-            let mut seen = Vec::new();
-            for ((port, _), backend) in &open {
-                prop_assert!(!seen.contains(&(port, backend)), "{:?}", open);
-                seen.push((port, backend));
+            if closes {
+                open.remove(&(port, to));
+            } else {
+                // The second reply establishes the connection.
+                for _ in 0..2 {
+                    let seen = answer(&tables, (backend, seen_port), 6, tcp::ACK, now);
+                    prop_assert_eq!(seen, (key(to).address, [9, port]));
+                }
+                open.insert((port, to), at_backend);
             }
+            prop_assert_eq!(open.values().collect::<BTreeSet<_>>().len(), open.len(), "{:?}", open);
         }
     }
 }

@@ -11,7 +11,7 @@ use landbridge_bpf_verdict::{
 };
 
 use super::model::{Dropped, Expected, Model, TUNNEL_KEY_SET};
-use super::rewrite::{End, deliver, read, rewrite, rewrite_sender};
+use super::rewrite::{End, deliver, read, reply_to_probe, rewrite, rewrite_client_port, rewrite_sender};
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
@@ -29,6 +29,10 @@ impl Model {
         if sender.identity == identity::HOST {
             return Err((Reason::INVALID_SOURCE, IN));
         }
+        if self.is_direct() && sender.identity == identity::REMOTE_NODE && self.is_probe(&flow) {
+            out.action = TrialAction::Redirect;
+            return reply_to_probe(&mut out.frame, &flow).map_err(|reason| (reason, IN));
+        }
         if self.reverse_masquerade(&mut flow).is_some() {
             if self.is_behind_tunnel(&flow) {
                 return Err((Reason::INVALID_SOURCE, IN));
@@ -41,10 +45,17 @@ impl Model {
             return self.external_dnat(out, None, now);
         }
         if self.is_unused(&flow.destination) {
-            return Err((Reason::NO_SERVICE_BACKEND, IN));
+            self.refuse(out, &flow, IN);
+            return Ok(());
         }
         self.forget_external_flow(&flow);
         Ok(())
+    }
+
+    /// Answers a packet to an unused port of a service's address.
+    pub(super) fn refuse(&mut self, out: &mut Expected, flow: &Flow, direction: Direction) {
+        let dropped = (Reason::NO_SERVICE_BACKEND, direction);
+        self.drop_with_error_from(out, flow, flow.destination, IcmpError::PortUnreachable, dropped);
     }
 
     /// An external client talks to this node directly.
@@ -80,6 +91,16 @@ impl Model {
             let flow_key = service_nat::request_key(&flow, 0);
             if self.called(service_nat::service_key(&flow_key, ServiceKey::EXTERNAL)).is_some() {
                 let found = self.backend_for(&flow, &flow_key, ServiceKey::EXTERNAL, now);
+                let inside = self.called(service_nat::service_key(&flow_key, ServiceKey::INTERNAL));
+                let is_served = inside.is_some_and(|key| !self.services[&key].backends().is_empty());
+                if found == Err(Reason::NO_SERVICE_BACKEND) && !is_served {
+                    return self.drop_client_with_error(
+                        out,
+                        &flow,
+                        IcmpError::PortUnreachable,
+                        Reason::NO_SERVICE_BACKEND,
+                    );
+                }
                 server = found.map_err(|reason| (reason, IN))?;
             }
         }
@@ -102,6 +123,7 @@ impl Model {
         }
         self.tables.remember_ports(&flow);
         rewrite(&mut out.frame, &flow, End::Destination, &server.address, server.port)
+            .and_then(|()| rewrite_client_port(&mut out.frame, &flow, End::Source, &server))
             .map_err(|reason| (reason, IN))?;
         self.external_policy(out, peer, now)
     }
@@ -236,6 +258,7 @@ impl Model {
             self.tables.update_connection(&flow.replied_connection(IN, 0), conntrack::reply_flags(flow), now);
         }
         rewrite_sender(&mut out.frame, flow, &service.address, service.port)?;
+        rewrite_client_port(&mut out.frame, flow, End::Destination, &service)?;
         Ok(true)
     }
 

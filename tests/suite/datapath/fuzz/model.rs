@@ -23,7 +23,7 @@ use landbridge_bpf_verdict::{
     sender,
 };
 
-use super::rewrite::{answer, read};
+use super::rewrite::{answer, read, reply_to_probe};
 use super::services::Service;
 
 const UDP: u8 = 17;
@@ -121,14 +121,18 @@ impl Model {
         let is_pod = self.endpoints.contains_key(&flow.destination)
             || ipcache_entry(&self.tables, &flow.destination)
                 .is_some_and(|entry| is_allocated(entry.identity));
-        if !is_pod && (self.is_unused(&flow.destination) || self.is_for_service(&mut flow, &sender)) {
-            if !self.pod_dnat(out, flow, &sender, now)? {
-                return Ok(());
+        if is_pod || !(self.is_unused(&flow.destination) || self.is_for_service(&mut flow, &sender)) {
+            match self.forward(out, flow, &sender, now) {
+                // The connection needs an alias.
+                Err((Reason::CONNECTION_CONFLICT, OUT)) => {}
+                outcome => return outcome,
             }
-            let read = read(&out.frame).map_err(|reason| (reason, OUT))?;
-            flow = read.expect("it is not link-local");
-            flow.translated = Translated::FOR_POD;
         }
+        if !self.pod_dnat(out, flow, &sender, now)? {
+            return Ok(());
+        }
+        let read = read(&out.frame).map_err(|reason| (reason, OUT))?;
+        let flow = Flow { translated: Translated::FOR_POD, ..read.expect("it is not link-local") };
         self.forward(out, flow, &sender, now)
     }
 
@@ -323,6 +327,12 @@ impl Model {
         {
             return Err((Reason::UNKNOWN_TARGET, IN));
         }
+        if claimed == identity::REMOTE_NODE && self.is_probe(&flow) {
+            self.count(out, Reason::FORWARDED, IN);
+            reply_to_probe(&mut out.frame, &flow).map_err(|reason| (reason, IN))?;
+            (out.action, out.mark) = (TrialAction::Redirect, TUNNEL_KEY_SET);
+            return Ok(());
+        }
         if self.may_be_external(&flow) {
             return self.external_reply(out, Some(claimed), now);
         }
@@ -367,7 +377,7 @@ impl Model {
         flow.is_error() && self.ipcache_entry(&flow.origin).node != NodeNumber::NONE
     }
 
-    fn to_uplink(&self, arrival: &Arrival, out: &mut Expected, now: u64) -> Result<(), Dropped> {
+    fn to_uplink(&mut self, arrival: &Arrival, out: &mut Expected, now: u64) -> Result<(), Dropped> {
         let Ok(Some(mut flow)) = read(&arrival.frame) else { return Ok(()) };
         match self.endpoints.get(&flow.source) {
             Some(sender) if sender.interface != arrival.arrival_interface => {
@@ -378,7 +388,7 @@ impl Model {
                 let is_reply =
                     self.reverse_dnat_external(out, &mut flow, now).map_err(|reason| (reason, OUT))?;
                 if !is_reply && may_open_connection(&flow) && self.is_unused(&flow.destination) {
-                    return Err((Reason::NO_SERVICE_BACKEND, OUT));
+                    self.refuse(out, &flow, OUT);
                 }
                 Ok(())
             }
@@ -412,6 +422,10 @@ impl Model {
 
     pub(super) fn is_direct(&self) -> bool {
         self.config.flags & NodeConfig::DIRECT != 0
+    }
+
+    pub(super) fn is_probe(&self, flow: &Flow) -> bool {
+        flow.may_be_probe() && [self.config.health, self.config.health6].contains(&flow.destination)
     }
 
     pub(super) fn is_of_node(&self, address: &Address) -> bool {

@@ -1,6 +1,6 @@
 //! Parsing and rewriting frames, for the model.
 
-use landbridge_bpf_loader::maps::{Address, Endpoint, Reason};
+use landbridge_bpf_loader::maps::{Address, Endpoint, Reason, ServiceFlow};
 use landbridge_bpf_verdict::{Flow, Fragment, Scope, parse};
 
 /// Parses a frame; `None` for a link-local one.
@@ -77,6 +77,34 @@ pub(super) fn rewrite_sender(
         flow.source = *to;
     }
     rewrite(frame, flow, End::Source, to, port)
+}
+
+/// Replaces the client's port by its alias, or the reverse, if the connection has one.
+pub(super) fn rewrite_client_port(
+    frame: &mut [u8],
+    flow: &Flow,
+    client: End,
+    entry: &ServiceFlow,
+) -> Result<(), Reason> {
+    if entry.client_port == ServiceFlow::SAME_PORT {
+        return Ok(());
+    }
+    let address = if client == End::Source { flow.origin } else { flow.destination };
+    rewrite(frame, flow, client, &address, entry.client_port)
+}
+
+/// Turns an echo request into its reply.
+pub(super) fn reply_to_probe(frame: &mut [u8], flow: &Flow) -> Result<(), Reason> {
+    let (at, mut edit) = (usize::from(flow.transport), Edit { frame, version: flow.version });
+    let (request, reply) = if flow.version == 4 { (8, 0) } else { (128, 129) };
+    let mut write = || {
+        edit.frame.get_mut(6..12)?.copy_from_slice(&[2, 0, 0, 0, 0, 1]);
+        edit.write_address(14, true, &flow.destination)?;
+        edit.write_address(14, false, &flow.source)?;
+        let code = *edit.frame.get(at + 1)?;
+        edit.write_port(at + 2, at, [request, code], [reply, code], false)
+    };
+    write().ok_or(Reason::WRITE_FAILED)
 }
 
 struct Edit<'a> {

@@ -8,12 +8,12 @@ use landbridge_bpf_loader::maps::{
 use landbridge_bpf_verdict::icmp_error::IcmpError;
 use landbridge_bpf_verdict::maglev::{self, Permutation};
 use landbridge_bpf_verdict::selection::{Request, Services};
-use landbridge_bpf_verdict::service_nat::{self, Candidate, Candidates, entry_of};
+use landbridge_bpf_verdict::service_nat::{self, Candidate, Candidates, Direct, entry_of};
 use landbridge_bpf_verdict::{Connections, ConntrackStatus, Flow, Fragments, ServiceFlows};
 
 use super::model::{Dropped, Expected, Model};
 use super::random_maps::first_of;
-use super::rewrite::{End, deliver, rewrite};
+use super::rewrite::{End, deliver, rewrite, rewrite_client_port};
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
@@ -95,10 +95,6 @@ impl Candidates for ServiceBackends<'_> {
     fn has(&self, entry: &ServiceFlow) -> bool {
         service_nat::has_backend(self.service, &self.service.entry, entry)
     }
-
-    fn is_empty(&self) -> bool {
-        self.service.entry.backend_count == 0
-    }
 }
 
 impl Model {
@@ -174,13 +170,24 @@ impl Model {
         }
         let mut flow = flow;
         let is_service = self.is_for_service(&mut flow, sender);
-        let backend = if service_nat::is_hairpin_reply(&flow) {
-            Some(ServiceFlow { address: flow.source, port: flow.destination_port, ..ServiceFlow::default() })
-        } else if !is_service {
+        let flow_key = service_nat::request_key(&flow, sender.tag());
+        let backend = if self.tables.fill_in_ports(&mut flow).is_err() {
             None
+        } else if service_nat::is_hairpin_reply(&flow) {
+            Some(ServiceFlow { address: flow.source, port: flow.destination_port, ..ServiceFlow::default() })
+        } else if is_service {
+            match self.backend_for(&flow, &flow_key, ServiceKey::INTERNAL, now) {
+                Err(reason @ Reason::NO_SERVICE_BACKEND) => {
+                    self.drop_with_error(out, &flow, IcmpError::PortUnreachable, (reason, OUT));
+                    return Ok(false);
+                }
+                found => found.map_err(|reason| (reason, OUT))?,
+            }
+        } else if !flow.is_error() && self.tables.needs_alias(&flow.connection(OUT, sender.tag()), now) {
+            let found = service_nat::backend_for(&self.tables, &Direct(&flow_key), &flow, &flow_key, now);
+            found.map_err(|reason| (reason, OUT))?.map(|candidate| candidate.entry)
         } else {
-            let flow_key = service_nat::request_key(&flow, sender.tag());
-            self.backend_for(&flow, &flow_key, ServiceKey::INTERNAL, now).map_err(|reason| (reason, OUT))?
+            None
         };
         if let Some(backend) = backend {
             let node = self.ipcache_entry(&backend.address).node;
@@ -189,6 +196,7 @@ impl Model {
             }
             self.tables.remember_ports(&flow);
             rewrite(&mut out.frame, &flow, End::Destination, &backend.address, backend.port)
+                .and_then(|()| rewrite_client_port(&mut out.frame, &flow, End::Source, &backend))
                 .map_err(|reason| (reason, OUT))?;
         } else if self.is_unused(&flow.destination)
             && !self.tables.has_connection(&flow.replied_connection(OUT, sender.tag()), now)
@@ -235,7 +243,8 @@ impl Model {
     ) -> Result<(), Reason> {
         let key = service_nat::reply_key(flow, flow.destination, receiver.tag());
         let service = self.tables.service_flow(&key).ok_or(Reason::SERVICE_FLOW_EXPIRED)?;
-        rewrite(&mut out.frame, flow, End::Source, &service.address, service.port)
+        rewrite(&mut out.frame, flow, End::Source, &service.address, service.port)?;
+        rewrite_client_port(&mut out.frame, flow, End::Destination, &service)
     }
 
     pub(super) fn step(&mut self, step: Step) {

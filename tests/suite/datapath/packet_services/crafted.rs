@@ -21,7 +21,6 @@ const FAR: Ipv4Addr = Ipv4Addr::new(10, 2, 1, 10);
 const WORLD: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const UNDERLAY: Ipv4Addr = Ipv4Addr::new(172, 30, 2, 1);
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 7);
-const OTHER_VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 8);
 const HAIRPIN: Ipv4Addr = Ipv4Addr::new(169, 254, 42, 1);
 // Ports of the client, the service and the backend.
 const CLIENT_PORT: u16 = 40_000;
@@ -123,13 +122,16 @@ fn packets_to_unusable_services_are_dropped_with_a_reason() {
     let mut trial = node(Build::Released);
     for unusable in [&[][..], &[trial::v6(1, 11).into()]] {
         serve(&mut trial, VIP, unusable);
-        drops(&trial, "from_pod", &call(VIP, CLIENT_PORT, SYN), Reason::NO_SERVICE_BACKEND, OUT);
+        let refused = || trial.maps.count(Reason::NO_SERVICE_BACKEND, OUT).unwrap().packets;
+        let before = refused();
+        let error = run(&trial, "from_pod", &call(VIP, CLIENT_PORT, SYN));
+        assert_eq!(
+            (error.action, quoted(&error.frame), refused()),
+            (TrialAction::Redirect, (VIP, PORT), before + 1)
+        );
     }
-    // Two connections that the backend could not distinguish.
     serve(&mut trial, VIP, &[FIRST.into()]);
-    serve(&mut trial, OTHER_VIP, &[FIRST.into()]);
     run(&trial, "from_pod", &call(VIP, CLIENT_PORT, SYN));
-    drops(&trial, "from_pod", &call(OTHER_VIP, CLIENT_PORT, SYN), Reason::CONNECTION_CONFLICT, OUT);
     // Without the reply entry, replies are dropped until the client sends again.
     let flows = trial.maps.service_flows().entries().unwrap();
     for key in flows.keys().filter(|key| key.direction == ServiceFlowKey::FROM_BACKEND) {

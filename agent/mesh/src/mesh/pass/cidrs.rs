@@ -21,7 +21,14 @@ impl Mesh {
         cidrs.extend(nodes.iter().flat_map(|(number, node)| ipcache::pod_cidrs(*number, node)));
         self.policies.cidr_identities.add_to(&mut cidrs);
         ipcache::add_service_cidrs(&mut cidrs, &self.service_cidrs);
+        // Nobody else answers at the other ports of an announced address.
+        cidrs.extend(self.announced_keys().map(|key| (key, ipcache::UNUSED)));
         (cidrs, self.policies.cidr_identities.blocks(nodes.into_iter()))
+    }
+
+    fn announced_keys(&self) -> impl Iterator<Item = CidrKey> {
+        let announced = self.services.values().flat_map(|service| &service.external.announced);
+        announced.map(|address| cidr_key(IpPrefix::host(*address)))
     }
 
     /// Adds a part of both maps to the difference. It leaves out the entries of nodes that neither have changed nor overlap a
@@ -37,7 +44,7 @@ impl Mesh {
         let after: BTreeSet<IpPrefix> = self.policies.cidr_identities.ranges().collect();
         let ranges = before.union(&after).chain(&self.service_cidrs);
         let mut keys: BTreeSet<CidrKey> = ranges.copied().map(cidr_key).collect();
-        keys.extend(self.last_pass.cidr_records.keys());
+        keys.extend(self.last_pass.cidr_records.keys().copied().chain(self.announced_keys()));
         keys.extend(changed.iter().flat_map(NodeChange::versions).flat_map(keys_of));
 
         let around_keys = keys.iter().filter_map(|key| topology.node_with(key.address.into()));

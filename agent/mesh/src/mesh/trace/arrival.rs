@@ -53,7 +53,7 @@ impl Mesh {
             Arrival::Tunnel { source: node, identity } => {
                 let node = IpAddr::from(node);
                 if reason == Reason::INVALID_IDENTITY {
-                    format!("the node knows {source} with another identity than {identity}")
+                    format!("the node knows {source} as an address that cannot have the identity {identity}")
                 } else {
                     format!("the node does not know that {source} belongs to the node at {node}")
                 }

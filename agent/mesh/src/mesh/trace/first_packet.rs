@@ -94,6 +94,10 @@ impl<M> Connections for ForNewConnection<'_, M> {
         None
     }
 
+    fn needs_alias(&self, _: &ConnectionKey, _: u64) -> bool {
+        false
+    }
+
     fn create_connection(&self, _: &ConnectionKey, _: u32, _: u32, _: u64) -> bool {
         true
     }

@@ -66,6 +66,12 @@ pub(super) fn peer(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> String {
             identity::HOST => "this node".to_owned(),
             identity::WORLD => "addresses outside of the mesh".to_owned(),
             identity::REMOTE_NODE => "other nodes".to_owned(),
+            number @ identity::FIRST_UNKNOWN_POD.. => {
+                format!(
+                    "pods of cluster {} whose labels are unknown",
+                    mesh.cluster_name(number - identity::FIRST_UNKNOWN_POD)
+                )
+            }
             number => match ranges.0.get(&number) {
                 Some(cidr) => range(cidr),
                 None => pods(mesh, number),

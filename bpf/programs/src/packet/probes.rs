@@ -1,0 +1,51 @@
+//! Replies to the health probes of other nodes, so that a node stays healthy if its kernel or its firewall ignores pings.
+
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use landbridge_bpf_maps::Reason;
+use landbridge_bpf_verdict::{Flow, packet::ETHERNET_LEN};
+
+use crate::config::is_health_address;
+
+/// The link-layer source of replies. VXLAN drops a frame with the address of its own interface as a loop, and probes have no other.
+const REPLY_SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 1];
+
+/// Whether a packet of another node is a health probe for this one.
+#[inline(always)]
+pub fn is_probe(flow: &Flow) -> bool {
+    flow.may_be_probe() && is_health_address(&flow.destination)
+}
+
+/// Turns a probe into its reply.
+///
+/// # Errors
+/// [`Reason::WRITE_FAILED`]: the packet may be half written and must be dropped.
+#[inline(always)]
+pub fn reply_to_probe(ctx: &TcContext, flow: &Flow) -> Result<(), Reason> {
+    if reply_to_probe_global(ctx.skb.skb, flow) == 0 { Ok(()) } else { Err(Reason::WRITE_FAILED) }
+}
+
+/// See [`reply_to_probe`]. Returns 0 on success.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn reply_to_probe_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 1 };
+    let (ctx, transport) = (TcContext::new(skb), usize::from(flow.transport));
+    // The addresses change places, so only the type changes the checksum.
+    let write = || {
+        ctx.store(6, &REPLY_SOURCE, 0)?;
+        let (request, reply) = if flow.version == 4 {
+            let ([.., source], [.., destination]) = (flow.source.words(), flow.destination.words());
+            ctx.store(ETHERNET_LEN + 12, &[destination, source], 0)?;
+            (8, 0)
+        } else {
+            ctx.store(ETHERNET_LEN + 8, &flow.destination.0, 0)?;
+            ctx.store(ETHERNET_LEN + 24, &flow.source.0, 0)?;
+            (128, 129)
+        };
+        let word = |kind: u8| u64::from(u16::from_ne_bytes([kind, 0]));
+        ctx.l4_csum_replace(transport + 2, word(request), word(reply), 2)?;
+        ctx.store::<u8>(transport, &reply, 0)
+    };
+    u64::from(write().is_err())
+}

@@ -1,0 +1,168 @@
+//! The maps with the services that sockets have called, and their backends.
+//!
+//! A UDP socket keeps its backend as long as the service has it, like a flow whose packets are translated:
+//!
+//! | socket | when its backend is removed |
+//! |---|---|
+//! | not connected | its next message gets another one |
+//! | connected, in a pod | it stays connected to the old one, and its packets are translated from then on |
+//! | connected, on the node | the agent closes it, because no program translates the node's packets |
+
+use aya_ebpf::{
+    bindings::__sk_buff,
+    btf_maps::{Array, LruHashMap},
+    helpers::bpf_get_socket_cookie,
+    macros::btf_map,
+};
+use landbridge_bpf_maps::{
+    CONNECTED_LEN, ConnectedSocket, LruMap, ServiceKey, SocketTranslation, UdpPeerKey,
+};
+use landbridge_bpf_verdict::{Flow, packet::protocol, stack::reloaded};
+
+use crate::state::metrics::is_written;
+
+#[btf_map]
+static CONNECTED: Array<ConnectedSocket, { CONNECTED_LEN as usize }> = Array::new();
+// The loader sets the size.
+#[btf_map]
+static SOCKET_SERVICE: LruHashMap<u64, SocketTranslation, { 1 << 17 }> = LruHashMap::new();
+#[btf_map]
+static UDP_PEERS: LruHashMap<UdpPeerKey, SocketTranslation, { 1 << 16 }> = LruHashMap::new();
+
+/// Stores the translation of a connect. If the maps are full, getpeername shows the backend.
+#[inline(always)]
+pub fn store_connect(socket: u64, translation: &SocketTranslation) {
+    if !store_in_slot(socket, translation) {
+        is_written(LruMap::Sockets, SOCKET_SERVICE.insert(socket, translation, 0));
+    }
+}
+
+/// Stores the translation of a connect in the socket's slot. Returns false if another socket has the slot.
+///
+/// If two sockets take a slot at once, one loses its translation: getpeername then shows the backend.
+#[inline(always)]
+fn store_in_slot(socket: u64, service: &SocketTranslation) -> bool {
+    let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else { return false };
+    // SAFETY: the kernel keeps the memory. Readers compare the cookie, which is written last.
+    unsafe {
+        let holder = &raw mut (*slot).socket_cookie;
+        let before = holder.read_volatile();
+        if before != 0 && before != socket {
+            (*slot).overflow += 1;
+            return false;
+        }
+        holder.write_volatile(0);
+        (&raw mut (*slot).translation).write_volatile(*service);
+        holder.write_volatile(socket);
+    }
+    true
+}
+
+/// Removes the translation of a connect. For most sockets there is none, and one array lookup is enough.
+#[inline(always)]
+pub fn forget_connect(socket: u64) {
+    let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else { return };
+    // SAFETY: as above. If two CPUs change the counter at once, an entry may stay in the hash map until it is
+    // evicted; its cookie is never used again.
+    unsafe {
+        let holder = &raw mut (*slot).socket_cookie;
+        if holder.read_volatile() == socket {
+            holder.write_volatile(0);
+        }
+        if (*slot).overflow > 0 && SOCKET_SERVICE.remove(socket).is_ok() {
+            (*slot).overflow -= 1;
+        }
+    }
+}
+
+/// Returns the translation of a connected socket.
+#[inline(always)]
+pub fn connect_translation(socket: u64) -> Option<SocketTranslation> {
+    match CONNECTED.get(ConnectedSocket::index(socket)) {
+        Some(slot) if slot.socket_cookie == socket => Some(slot.translation),
+        // SAFETY: entries are replaced as a whole, and copied at once.
+        _ => unsafe { SOCKET_SERVICE.get(socket) }.copied(),
+    }
+}
+
+/// Returns the translation of the connected UDP socket that has sent a packet to its backend.
+#[inline(always)]
+pub fn translation_of_sender(skb: *mut __sk_buff, flow: &Flow) -> Option<&'static SocketTranslation> {
+    if flow.policy_protocol != protocol::UDP {
+        return None;
+    }
+    // SAFETY: the helper takes the context. A packet keeps its socket on the way through a veth pair.
+    let socket = unsafe { bpf_get_socket_cookie(skb.cast()) };
+    let slot = CONNECTED.get(ConnectedSocket::index(socket)).filter(|_| socket != 0)?;
+    let found = match slot.socket_cookie == socket {
+        true => &slot.translation,
+        // SAFETY: the kernel keeps the entry while the program runs.
+        false if slot.overflow > 0 => unsafe { &*SOCKET_SERVICE.get_ptr(socket)? },
+        false => return None,
+    };
+    (found.backend == flow.destination && found.backend_port == flow.destination_port).then_some(found)
+}
+
+/// The key of the service that a UDP socket has called.
+#[inline(always)]
+pub const fn called_service(translation: &SocketTranslation) -> ServiceKey {
+    let SocketTranslation { service: address, service_port: port, .. } = *translation;
+    ServiceKey { address, port, protocol: protocol::UDP, scope: ServiceKey::INTERNAL }
+}
+
+#[inline(always)]
+pub fn udp_peer(key: &UdpPeerKey) -> Option<&'static SocketTranslation> {
+    // SAFETY: the kernel keeps the entry while the program runs, and entries are replaced as a whole.
+    UDP_PEERS.get_ptr(key).map(|entry| unsafe { &*entry })
+}
+
+/// Stores an entry, and returns whether it is new. If the map is full, replies show the backend's address.
+#[inline(always)]
+pub fn store_udp_peer(key: &UdpPeerKey, translation: &SocketTranslation) -> bool {
+    // Most messages repeat an entry. A lookup takes no lock, and an update does.
+    let is_new = udp_peer(key).is_none_or(|known| known != reloaded(translation));
+    if is_new {
+        is_written(LruMap::UdpPeers, UDP_PEERS.insert(key, translation, 0));
+    }
+    is_new
+}
+
+#[inline(always)]
+pub fn forget_udp_peer(key: &UdpPeerKey) {
+    // The lookup comes first, because it takes no lock. A removal does, even if there is no entry.
+    if udp_peer(key).is_some() {
+        let _ = UDP_PEERS.remove(key);
+    }
+}
+
+/// Finds the session of a socket with the service in `translation`, and writes its backend there. Returns its number, or
+/// that of the next session if it has none; 0 if the socket has too many.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn find_session(socket: u64, translation: *mut SocketTranslation) -> u64 {
+    // SAFETY: null or valid (see `tables`), and the caller lends the translation.
+    let Some(wanted) = (unsafe { translation.as_mut() }) else { return 0 };
+    let mut number = 1;
+    while number <= UdpPeerKey::SESSIONS {
+        let Some(found) = udp_peer(&UdpPeerKey::session(socket, number)) else { return number.into() };
+        if found.service == reloaded(wanted).service && found.service_port == wanted.service_port {
+            *wanted = *found;
+            return number.into();
+        }
+        number += 1;
+    }
+    0
+}
+
+/// Deletes the sessions of a closed socket, so that they do not push those of idle sockets out of the map.
+#[inline(always)]
+pub fn forget_sessions(socket: u64) {
+    let mut number = 1;
+    while number <= UdpPeerKey::SESSIONS {
+        let key = UdpPeerKey::session(socket, number);
+        let Some(session) = udp_peer(&key) else { return };
+        let _ = UDP_PEERS.remove(UdpPeerKey::backend(socket, session.backend, session.backend_port));
+        let _ = UDP_PEERS.remove(key);
+        number += 1;
+    }
+}

@@ -1,0 +1,102 @@
+//! The arrays with the owners of translations, see [`owners`].
+
+use core::arch::asm;
+
+use aya_ebpf::{Global, btf_maps::Array, helpers::bpf_get_prandom_u32, macros::btf_map};
+use landbridge_bpf_maps::{ConnectionKey, LruMap, Owner};
+use landbridge_bpf_verdict::{conntrack::to_nanoseconds, owners};
+
+use crate::state::connections::remaining_lifetime;
+use crate::state::metrics::count_no_room;
+
+// The loader sets the sizes.
+#[btf_map]
+static MASQUERADE_OWNERS: Array<Owner, 2> = Array::new();
+#[btf_map]
+static FLOW_OWNERS: Array<Owner, 2> = Array::new();
+
+/// How many slots `MASQUERADE_OWNERS` and `FLOW_OWNERS` have. The element behind them counts translations.
+#[unsafe(no_mangle)]
+static MASQUERADE_SLOTS: Global<u32> = Global::new(1);
+#[unsafe(no_mangle)]
+static FLOW_SLOTS: Global<u32> = Global::new(1);
+
+const MASQUERADE: u32 = LruMap::Masquerade as u32;
+const NONE: u64 = u64::MAX;
+
+/// The slot of a new translation.
+pub struct Slot(*mut Owner);
+
+impl Slot {
+    /// Finds a slot for a translation in `map`, which is `MASQUERADE` or `SERVICE_FLOWS`. Counts it if there is none.
+    /// `time` is that of a [`Flow`](landbridge_bpf_verdict::Flow).
+    #[inline(always)]
+    pub fn find(map: LruMap, time: u32) -> Option<Self> {
+        match owner_slot_global(map as u32, time) {
+            NONE => {
+                count_no_room(map);
+                None
+            }
+            slot => owner(map as u32, slot as u32).map(Self),
+        }
+    }
+
+    /// The connection that has the slot. Its translation has to be deleted.
+    #[inline(always)]
+    pub fn connection(&self) -> *const ConnectionKey {
+        // SAFETY: the kernel keeps the memory.
+        unsafe { &raw const (*self.0).connection }
+    }
+
+    /// If two CPUs take a slot at once, one translation has no owner. The map evicts it in the end.
+    #[inline(always)]
+    pub fn take(self, connection: ConnectionKey, time: u32) {
+        // SAFETY: as above.
+        unsafe { *self.0 = Owner { connection, created_at: time, reserved: 0 } };
+    }
+}
+
+#[inline(always)]
+fn owner(map: u32, slot: u32) -> Option<*mut Owner> {
+    if map == MASQUERADE { MASQUERADE_OWNERS.get_ptr_mut(slot) } else { FLOW_OWNERS.get_ptr_mut(slot) }
+}
+
+/// See [`owners::slot_to_reuse`]. Returns the slot, or [`NONE`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn owner_slot_global(map: u32, time: u32) -> u64 {
+    let slots = if map == MASQUERADE { MASQUERADE_SLOTS.load() } else { FLOW_SLOTS.load() };
+    // SAFETY: the helper takes no arguments.
+    let (turn, random) = (next_turn_global(map, slots) as u32, unsafe { bpf_get_prandom_u32() });
+    let remaining = |slot| owner_lifetime_global(map, slot, time) as u32;
+    owners::slot_to_reuse(slots, turn, random, remaining).map_or(NONE, u64::from)
+}
+
+/// Counts a new translation. Returns how many there were before.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn next_turn_global(map: u32, slots: u32) -> u64 {
+    let Some(counter) = owner(map, slots) else { return 0 };
+    let mut turn: u64 = 1;
+    // SAFETY: the element begins with an aligned word. Assembly, because the compiler has no atomic operations for this
+    // target.
+    unsafe {
+        asm!(
+            "{turn} = atomic_fetch_add((u64 *)({counter} + 0), {turn})",
+            counter = in(reg) counter,
+            turn = inout(reg) turn,
+            options(nostack),
+        );
+    }
+    turn
+}
+
+/// See [`owners::remaining_lifetime`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn owner_lifetime_global(map: u32, slot: u32, time: u32) -> u64 {
+    let Some(owner) = owner(map, slot) else { return u32::MAX.into() };
+    // SAFETY: the kernel keeps the memory. A slot that another CPU is writing names no connection.
+    let (owner, now) = (unsafe { &*owner }, to_nanoseconds(time));
+    owners::remaining_lifetime(owner, now, || remaining_lifetime(&owner.connection, now)).into()
+}

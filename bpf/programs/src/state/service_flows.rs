@@ -1,0 +1,127 @@
+//! The map of connections to services whose packets are translated.
+
+use aya_ebpf::{btf_maps::LruHashMap, macros::btf_map};
+use landbridge_bpf_maps::{Address, ConnectionKey, Endpoint, LruMap, ServiceFlow, ServiceFlowKey};
+use landbridge_bpf_verdict::{ServiceFlows, service_nat};
+
+use crate::state::metrics::is_written;
+use crate::state::tables::{Maps, endpoint};
+
+// The loader sets the size.
+#[btf_map]
+static SERVICE_FLOWS: LruHashMap<ServiceFlowKey, ServiceFlow, { 1 << 16 }> = LruHashMap::new();
+
+impl ServiceFlows for Maps {
+    #[inline(always)]
+    fn service_flow(&self, key: &ServiceFlowKey) -> Option<ServiceFlow> {
+        // SAFETY: entries are replaced as a whole, and copied at once.
+        unsafe { SERVICE_FLOWS.get(key) }.copied()
+    }
+
+    #[inline(always)]
+    fn insert_service_flow(&self, key: &ServiceFlowKey, entry: &ServiceFlow) -> bool {
+        is_written(LruMap::ServiceFlows, SERVICE_FLOWS.insert(key, entry, 0))
+    }
+
+    #[inline(always)]
+    fn remove_service_flow(&self, key: &ServiceFlowKey) {
+        let _ = SERVICE_FLOWS.remove(key);
+    }
+
+    #[inline(always)]
+    fn endpoint_tag(&self, address: &Address) -> Option<u16> {
+        endpoint(address).map(Endpoint::tag)
+    }
+
+    #[inline(always)]
+    fn has_alias(&self, connection: &ConnectionKey) -> bool {
+        has_alias_global(connection) != 0
+    }
+
+    #[inline(always)]
+    fn alias(&self, flow_key: &ServiceFlowKey, attempt: u32) -> [u8; 2] {
+        (alias_global(flow_key, attempt) as u16).to_ne_bytes()
+    }
+
+    #[inline(always)]
+    fn is_reply_entry_free(&self, flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> bool {
+        is_reply_entry_free_global(flow_key, entry) != 0
+    }
+
+    #[inline(always)]
+    fn is_backend_free(&self, flow_key: &ServiceFlowKey, entry: &ServiceFlow, now: u64) -> bool {
+        is_backend_free_global(flow_key, entry, now) != 0
+    }
+
+    #[inline(always)]
+    fn has_reply_entry(&self, flow_key: &ServiceFlowKey, known: &ServiceFlow) -> bool {
+        has_reply_entry_global(flow_key, known) != 0
+    }
+}
+
+// Global functions, see `tables`.
+
+/// See [`ServiceFlows::has_alias`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn has_alias_global(connection: *const ConnectionKey) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(connection) = (unsafe { connection.as_ref() }) else { return 0 };
+    u64::from(service_nat::has_alias(&Maps, connection))
+}
+
+/// See [`ServiceFlows::alias`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn alias_global(flow_key: *const ServiceFlowKey, attempt: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow_key) = (unsafe { flow_key.as_ref() }) else { return 0 };
+    u16::from_ne_bytes(service_nat::alias(flow_key, attempt)).into()
+}
+
+/// See [`ServiceFlows::is_reply_entry_free`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_reply_entry_free_global(flow_key: *const ServiceFlowKey, entry: *const ServiceFlow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() }) else {
+        return 0;
+    };
+    u64::from(service_nat::is_reply_entry_free(&Maps, flow_key, entry))
+}
+
+/// See [`ServiceFlows::is_backend_free`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_backend_free_global(
+    flow_key: *const ServiceFlowKey,
+    entry: *const ServiceFlow,
+    now: u64,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() }) else {
+        return 0;
+    };
+    u64::from(service_nat::is_backend_free(&Maps, flow_key, entry, now))
+}
+
+/// See [`ServiceFlows::has_reply_entry`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn has_reply_entry_global(flow_key: *const ServiceFlowKey, known: *const ServiceFlow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow_key), Some(known)) = (unsafe { flow_key.as_ref() }, unsafe { known.as_ref() }) else {
+        return 0;
+    };
+    u64::from(service_nat::has_reply_entry(&Maps, flow_key, known))
+}
+
+/// See [`service_nat::forget_service_flow`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn forget_service_flow_global(connection: *const ConnectionKey) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(connection) = (unsafe { connection.as_ref() }) else { return 0 };
+    u64::from(service_nat::forget_service_flow(&Maps, connection))
+}
+

@@ -1,0 +1,145 @@
+//! Makes room for a new translation, so that `MASQUERADE` and `SERVICE_FLOWS` never evict one that is in use.
+//!
+//! These maps evict the entry that was unused for the longest time. That is an idle connection, not a closed one. So
+//! they must not get full. Each translation takes a slot in an array of owners, which has fewer slots than the map has
+//! room, and deletes the translation that had the slot.
+//!
+//! ```text
+//!  new translation ─► the oldest slot ─ has its connection ended? ─ yes ─► delete its entries, take the slot
+//!                                          │ no
+//!                     random slots ────────┴─► the one whose connection expires first, or none
+//! ```
+//!
+//! Invariants:
+//! - An established TCP or SCTP connection keeps its translation. If all probed slots have one, the new connection is
+//!   refused, as Linux does with a full `nf_conntrack`.
+//! - An established UDP flow keeps it for 30 s after its last packet in any case, and for 60 s unless room is short.
+//! - A translation whose connection was never created, because a policy denied it, goes like one that has expired.
+
+use landbridge_bpf_maps::Owner;
+
+use crate::conntrack::{LIFETIME_OPENING, LIFETIME_TCP_CLOSED, coarse_seconds, coarse_time};
+use crate::hash::MULTIPLIERS;
+
+/// After so many slots, a connection that is not established has to give way, too.
+const PROBES_FOR_ENDED: u32 = 8;
+/// After so many slots, the new connection is refused: one in a hundred if 87 % are established.
+const PROBES: u32 = 32;
+/// A connection with at most this lifetime left has been closed for a second, so its last packets have passed.
+const ENDED: u32 = LIFETIME_TCP_CLOSED - coarse_seconds(1);
+/// A translation is created just before its connection, so it may have none for a moment.
+const GRACE: u32 = 2;
+
+/// Returns the slot for a new translation, below `slots`; `None` if all probed ones are in use.
+///
+/// `turn` is the number of translations before this one, and `random` any number. `remaining` returns the
+/// [`remaining_lifetime`] of a slot.
+#[inline(always)]
+pub fn slot_to_reuse(slots: u32, turn: u32, random: u32, remaining: impl Fn(u32) -> u32) -> Option<u32> {
+    let mut slot = turn.checked_rem(slots)?;
+    let (mut number, mut probes) = (u64::from(random), 0);
+    // The lifetime is above the slot, so that the minimum also tells the slot.
+    let mut earliest = u64::MAX;
+    while probes < PROBES {
+        earliest = smaller(earliest, u64::from(remaining(slot)) << 31 | u64::from(slot));
+        probes += 1;
+        let enough = if probes < PROBES_FOR_ENDED { ENDED } else { LIFETIME_OPENING };
+        if earliest >> 31 <= u64::from(enough) {
+            return u32::try_from(earliest & ((1 << 31) - 1)).ok();
+        }
+        number = number.wrapping_mul(MULTIPLIERS[0]).wrapping_add(1);
+        slot = (((number >> 32) * u64::from(slots)) >> 32) as u32;
+    }
+    None
+}
+
+/// The smaller of two numbers, of which `other` is below 2^63. Without a branch, because the verifier would follow both
+/// ways in each round of a loop.
+#[inline(always)]
+const fn smaller(one: u64, other: u64) -> u64 {
+    let one = one & (u64::MAX >> 1);
+    let mask = core::hint::black_box((one.wrapping_sub(other).cast_signed() >> 63).cast_unsigned());
+    other ^ (one ^ other) & mask
+}
+
+/// Returns how long a slot stays in use without further packets, in the unit of [`coarse_time`].
+///
+/// `of_connection` returns the same for the owner's connection, or 0 if there is none.
+#[inline(always)]
+pub fn remaining_lifetime(owner: &Owner, now: u64, of_connection: impl FnOnce() -> u32) -> u32 {
+    if owner.created_at == 0 {
+        return 0;
+    }
+    match of_connection() {
+        0 if coarse_time(now) < owner.created_at.wrapping_add(GRACE) => LIFETIME_OPENING,
+        remaining => remaining,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use core::cell::Cell;
+    use std::vec::Vec;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::conntrack::to_nanoseconds;
+
+    const ESTABLISHED: u32 = coarse_seconds(7_000);
+
+    fn chosen(lifetimes: &[u32], turn: u32, random: u32) -> Option<u32> {
+        let slots = u32::try_from(lifetimes.len()).unwrap();
+        slot_to_reuse(slots, turn, random, |slot| lifetimes[slot as usize])
+    }
+
+    #[test]
+    fn the_oldest_slot_costs_one_probe_if_its_connection_has_ended() {
+        for lifetime in [0, ENDED] {
+            let probes = Cell::new(0);
+            let remaining = |_| {
+                probes.set(probes.get() + 1);
+                lifetime
+            };
+            assert_eq!((slot_to_reuse(100, 207, 5, remaining), probes.get()), (Some(7), 1));
+        }
+    }
+
+    #[test]
+    fn ended_connections_go_before_opening_ones_and_established_ones_never() {
+        assert_eq!(chosen(&[LIFETIME_OPENING, 0], 0, 1), Some(1));
+        assert_eq!(chosen(&[LIFETIME_OPENING, LIFETIME_TCP_CLOSED], 0, 1), Some(1));
+        assert_eq!(chosen(&[ESTABLISHED, LIFETIME_OPENING], 0, 1), Some(1));
+        assert_eq!(chosen(&[ESTABLISHED, LIFETIME_OPENING + 1], 0, 1), None);
+        assert_eq!(chosen(&[], 0, 1), None);
+    }
+
+    #[test]
+    fn a_long_row_of_established_connections_refuses_nobody() {
+        let lifetimes: Vec<_> = (0..4_000).map(|slot| if slot < 2_000 { ESTABLISHED } else { 0 }).collect();
+        for turn in 0..2_000 {
+            assert!(chosen(&lifetimes, turn, turn).is_some_and(|slot| slot >= 2_000), "{turn}");
+        }
+    }
+
+    #[test]
+    fn a_new_owner_counts_as_opening_before_it_has_a_connection() {
+        let owner = Owner { created_at: 100, ..Owner::default() };
+        let at = |owner, time| remaining_lifetime(owner, to_nanoseconds(time), || 0);
+        assert_eq!([99, 100, 101, 102].map(|time| at(&owner, time) > ENDED), [true, true, true, false]);
+        assert_eq!(at(&Owner::default(), 1), 0);
+    }
+
+    proptest! {
+        #[test]
+        fn no_established_connection_is_chosen(
+            lifetimes in proptest::collection::vec(0..2 * LIFETIME_OPENING, 1..50),
+            turn: u32,
+            random: u32,
+        ) {
+            if let Some(slot) = chosen(&lifetimes, turn, random) {
+                prop_assert!(lifetimes[slot as usize] <= LIFETIME_OPENING);
+            }
+        }
+    }
+}
