@@ -180,6 +180,7 @@ impl Agent {
                 .context("cannot open a raw socket for probes")?;
         let mut registry = landbridge_daemon::metrics::registry("agent", env!("CARGO_PKG_VERSION"));
 
+        let subnets = uplinks.subnets(&netlink.host_addresses().await?);
         let node = reconciler::Node {
             local: local_node(&config),
             datapath,
@@ -224,6 +225,7 @@ impl Agent {
             view: view.clone(),
             health,
             faults,
+            subnets,
             audited: config.policy_audit_mode.then_some(audited),
             maps: MapPressure::new(usage, config.map_sizes)?,
         };

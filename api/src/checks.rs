@@ -177,7 +177,8 @@ Run `clusterctl connect` again."
     "The other cluster has published an address, an identity or a service that belongs to another cluster. The record was
 refused, and has no effect.
 
-Often the pod CIDRs have changed: run `clusterctl connect` again."
+Often the pod CIDRs have changed: run `clusterctl connect` again. For nodes in a new subnet, run
+`clusterctl node-cidrs CLUSTER PEER --add CIDR`."
 
     PEER_DRAINS "M0404" Peers "drains of connected clusters are followed"
     "The other cluster has taken something out of service, and this one cannot read what. Its clients continue to use it.

@@ -44,8 +44,10 @@ pub mod hubble {
 pub mod login {
     /// The port on 127.0.0.1 in the apiserver's pod.
     pub const PORT: u16 = 2392;
-    /// The service account of the token. Users who may create its tokens are administrators of Landbridge.
-    pub const SERVICE_ACCOUNT: &str = "landbridge-admin";
+    /// Users who may create tokens of this service account are administrators of Landbridge.
+    pub const ADMIN_ACCOUNT: &str = "landbridge-admin";
+    /// With a token of this one, they can only read.
+    pub const READER_ACCOUNT: &str = "landbridge-reader";
     pub const ACCEPTED: &str = "ok";
     /// Longest line. A token has about 1 KiB.
     pub const MAX_LINE_BYTES: u64 = 16 << 10;

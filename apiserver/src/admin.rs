@@ -14,8 +14,9 @@
 //! publish_store_endpoints: where peers reach the store, and its CA
 //! ```
 //!
-//! The API only writes records. Other parts of the apiserver watch these records and act on them.
+//! `access` keeps readers from changes, and logs those of administrators. The API only writes records. Other parts of the apiserver watch these records and act on them.
 
+mod access;
 mod agent_calls;
 mod backends;
 mod connect;
@@ -26,6 +27,7 @@ mod join;
 mod load;
 mod manifests;
 mod maps;
+mod node_cidrs;
 mod policies;
 pub mod policy_lint;
 mod port;
@@ -57,17 +59,18 @@ use tokio::net::UnixListener;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
-use tonic::service::RoutesBuilder;
+use tonic::service::{Routes, RoutesBuilder};
 use tonic::transport::Server;
 use tracing::warn;
 
+use self::access::{Caller, Role, for_caller};
 pub use self::join::serve_invited;
-pub use self::port::serve_port;
+use self::socket::Listeners;
 
 use crate::agents::AgentConnections;
 use crate::agents::relay::Relay;
 use crate::backup::BackupState;
-use crate::config::Config;
+use crate::config::{Config, ObjectSource};
 use crate::objects::LatestObjects;
 use crate::peers::PeerStates;
 use crate::peers::shared_keys::SharedKeys;
@@ -105,27 +108,48 @@ pub struct AdminContext {
     pub connect_lock: Mutex<()>,
 }
 
-/// Serves the API and the flow relay until `stop` is cancelled.
+/// Returns all services of the API, with the flow relay. Its streams end when `stop` is cancelled.
+async fn routes(context: &Arc<AdminContext>, relay: &Relay, stop: &CancellationToken) -> Routes {
+    let mut routes = relay.local_routes(stop).await;
+    routes
+        .add_service(AdminServer::new(service::AdminService(Arc::clone(context))))
+        .add_service(TraceServer::new(trace::TraceService(Arc::clone(context))));
+    add_services(&mut routes, context);
+    routes.routes()
+}
+
+/// Serves the API at its sockets, and at its port if it has one, until `stop` is cancelled.
 ///
 /// # Errors
-/// If the server fails.
+/// If a server fails.
 pub async fn serve(
     context: Arc<AdminContext>,
     relay: Relay,
-    listener: UnixListener,
+    sockets: Listeners,
+    kubernetes: Option<kube::Client>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let trace = TraceServer::new(trace::TraceService(Arc::clone(&context)));
-    let others = Arc::clone(&context);
-    let service = AdminServer::new(service::AdminService(context));
-    let connections = local_clients(listener);
-    let mut routes = relay.local_routes(&stop).await;
-    routes.add_service(service).add_service(trace);
-    add_services(&mut routes, &others);
-    let server = Server::builder().add_routes(routes.routes());
-    let served = server.serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
+    let routes = routes(&context, &relay, &stop).await;
+    let at_socket = async |listener: Option<UnixListener>, role| {
+        let Some(listener) = listener else { return Ok(()) };
+        let server = Server::builder().add_routes(for_caller(routes.clone(), Caller { role, login: None }));
+        let served = server.serve_with_incoming_shutdown(local_clients(listener), stop.cancelled()).await;
+        served.context("cannot serve the admin API")
+    };
+    let at_port = async {
+        let config = &context.config;
+        if let (ObjectSource::Kubernetes { namespace, .. }, Some(kubernetes), Some(port)) =
+            (&config.source, kubernetes, config.admin_port)
+        {
+            let served = port::serve_port(&context, routes.clone(), kubernetes, namespace.clone(), port);
+            stop.run_until_cancelled(served).await.transpose()?;
+        }
+        Ok(())
+    };
+    let (admin, reader) =
+        (at_socket(Some(sockets.admin), Role::Administrator), at_socket(sockets.reader, Role::Reader));
     tokio::select! {
-        served = served => served.context("cannot serve the admin API"),
+        served = async { tokio::try_join!(admin, reader, at_port) } => served.map(drop),
         // Clients that do not read flows would keep the server.
         () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
     }
@@ -195,6 +219,11 @@ pub async fn remove_expired(context: Arc<AdminContext>) {
             && let Err(error) = context.settle_traffic(now).await
         {
             warn!(error = chain(&error), "cannot complete a shift of traffic");
+        }
+        if *context.is_publisher.borrow()
+            && let Err(error) = context.derive_node_cidrs().await
+        {
+            warn!(error = chain(&error), "cannot set the node CIDRs of a peer");
         }
         // Each replica has its own files.
         if checks_keys && let Err(error) = context.remove_abandoned_keys(now) {

@@ -12,6 +12,7 @@ use landbridge_kvstore_schema::{
 };
 
 use crate::identities::LabelFilter;
+use crate::objects::addresses::ExternalIps;
 use crate::objects::addresses::{ClusterCidrs, is_host_address_range, is_host_range, overlap, url_host};
 use crate::objects::load_balancer_pool::LoadBalancerPool;
 use crate::store::replicas::Replicas;
@@ -115,17 +116,26 @@ pub struct ServeArgs {
     pub service_cidr: Vec<IpPrefix>,
     /// Whether services get the addresses in their externalIPs
     ///
-    /// Anyone who may create a service can claim any address with them, except for the load balancer pool, and for
-    /// ports that nodes need at their own addresses.
+    /// Anyone who may create a service can then take the traffic to a host outside of the mesh. Limit that with
+    /// --external-ip-cidr.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_EXTERNAL_IPS",
         action = clap::ArgAction::Set,
-        default_value_t = true,
+        default_value_t = false,
         value_name = "BOOL",
         help_heading = "Network"
     )]
     pub external_ips: bool,
+    /// Range that externalIPs have to be in (repeatable, or separated by commas) [default: any]
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_EXTERNAL_IP_CIDR",
+        value_name = "CIDR",
+        value_delimiter = ',',
+        help_heading = "Network"
+    )]
+    pub external_ip_cidr: Vec<IpPrefix>,
 
     /// Addresses for services of type LoadBalancer, in a network of the nodes, which announce them by ARP and NDP
     /// (repeatable, or separated by commas)
@@ -252,9 +262,19 @@ pub struct ServeArgs {
         help_heading = "Files and ports"
     )]
     pub admin_socket: PathBuf,
+    /// Another Unix socket of the admin API, at which clients can only read [default: none]
+    ///
+    /// Its group may open it. In a directory with the set-group-ID bit, that is the group of the directory.
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_READER_SOCKET",
+        value_name = "PATH",
+        help_heading = "Files and ports"
+    )]
+    pub reader_socket: Option<PathBuf>,
     /// Also serve the admin API at this port of 127.0.0.1, for clusterctl through a port-forward of Kubernetes [default: off]
     ///
-    /// Clients need a token of the service account landbridge-admin. clusterctl uses port 2392.
+    /// Clients need a token of the service account landbridge-admin or landbridge-reader. clusterctl uses port 2392.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_ADMIN_PORT",
@@ -354,6 +374,7 @@ pub struct Config {
     /// Limit for all certificates except for that of the CA.
     pub certificate_validity: Option<Duration>,
     pub admin_socket: PathBuf,
+    pub reader_socket: Option<PathBuf>,
     /// Where port-forwards of Kubernetes reach the admin API.
     pub admin_port: Option<u16>,
     /// Where Hubble's clients and other clusters read flows.
@@ -363,7 +384,7 @@ pub struct Config {
     pub status_addresses: Vec<SocketAddr>,
     pub cidrs: ClusterCidrs,
     pub identity_labels: LabelFilter,
-    pub external_ips: bool,
+    pub external_ips: ExternalIps,
 }
 
 impl Config {
@@ -426,6 +447,7 @@ impl TryFrom<ServeArgs> for Config {
             certificate_listen: args.certificate_listen,
             certificate_validity: args.certificate_validity,
             admin_socket: args.admin_socket,
+            reader_socket: args.reader_socket,
             admin_port: args.admin_port,
             hubble_relay_listen: args.hubble_relay_listen,
             join_listen: args.join_listen.unwrap_or(SocketAddr::new(args.listen.ip(), JOIN_PORT)),
@@ -433,7 +455,11 @@ impl TryFrom<ServeArgs> for Config {
             cidrs,
             identity_labels: LabelFilter::new(args.identity_labels.iter().map(String::as_str))
                 .context("--identity-labels")?,
-            external_ips: args.external_ips,
+            external_ips: ExternalIps {
+                is_enabled: args.external_ips,
+                cidrs: args.external_ip_cidr,
+                ..ExternalIps::default()
+            },
         };
         Ok(config)
     }
@@ -506,6 +532,7 @@ mod tests {
             certificate_listen: None,
             certificate_validity: None,
             admin_socket: dir.join("admin.sock"),
+            reader_socket: None,
             admin_port: None,
             hubble_relay_listen: None,
             join_listen: None,
@@ -514,6 +541,7 @@ mod tests {
             service_cidr: vec!["10.96.0.0/16".parse().unwrap()],
             identity_labels: vec!["app".to_owned()],
             external_ips: true,
+            external_ip_cidr: Vec::new(),
             load_balancer_pool: vec![],
             load_balancer_default: true,
         }

@@ -18,6 +18,7 @@ mod endpoints;
 pub mod key_files;
 mod last_response;
 pub mod mirror;
+pub mod node_cidrs;
 pub mod node_owners;
 mod pace;
 mod purge;
@@ -323,6 +324,7 @@ impl PeerWatchers {
         Ok(AdmissionRules {
             origin: Origin { keyspace: Keyspace::state(name.clone()), cluster_id: self.cluster_id(peer)? },
             pod_cidrs: peer.pod_cidrs.clone(),
+            node_cidrs: peer.node_cidrs.clone(),
             clusters: Arc::clone(&self.clusters),
             node_owners: Arc::clone(&self.node_owners),
         })

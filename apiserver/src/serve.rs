@@ -19,13 +19,13 @@ use landbridge_daemon::metrics::registry;
 use landbridge_daemon::mutual_tls::ServerFiles;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
 use landbridge_kvstore_client::{Fence, KvClient};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use crate::admin::socket::AdminSocket;
+use crate::admin::socket::{AdminSocket, Listeners};
 use crate::admin::{self, AdminContext};
 use crate::agents::certificates::{AgentCertificates, renew_agent_certificates};
 use crate::agents::relay::{self, Relay};
@@ -40,7 +40,7 @@ use crate::peers::{self, PeerStates, PeersContext};
 use crate::pki::Pki;
 use crate::publish::{ClusterFacts, Publisher, PublisherState, Timing};
 use crate::source::brake::follow_prune_requests;
-use crate::source::{Problems, Source, check_availability, connect_kubernetes};
+use crate::source::{Problems, Source, check_availability, connect_kubernetes, kubernetes_addresses};
 use crate::store::ca_replacement;
 use crate::store::data_dir::DataDir;
 use crate::store::replicas::Replicas;
@@ -66,7 +66,7 @@ pub struct Apiserver {
     store: LocalStore,
     status: Tasks,
     status_addresses: Vec<SocketAddr>,
-    _socket: AdminSocket,
+    _sockets: Vec<AdminSocket>,
     _data_dir: DataDir,
 }
 
@@ -75,13 +75,14 @@ impl Apiserver {
     ///
     /// # Errors
     /// The first part that cannot start. Then nothing runs.
-    pub async fn start(config: Config) -> anyhow::Result<Self> {
+    pub async fn start(mut config: Config) -> anyhow::Result<Self> {
         check_addresses(&config)?;
 
         // First, so that probes work during a long start.
         let StatusPort { tasks: status, addresses: status_addresses, store_ready, metric_sources } =
             StatusPort::start(&config.status_addresses).await?;
 
+        reserve_kubernetes_api(&mut config).await;
         let publishing_tasks = Tasks::new();
         let (source, kubernetes) = start_source(&config.source, publishing_tasks.stop_token()).await?;
         let objects = source.objects();
@@ -137,8 +138,7 @@ impl Apiserver {
             pki: Arc::clone(&pki),
         });
 
-        let mut socket = AdminSocket::bind(&config.admin_socket)?;
-        let listener = socket.take().context("the admin socket has no listener")?;
+        let (sockets, listeners) = Listeners::bind(&config.admin_socket, config.reader_socket.as_deref())?;
         info!(
             cluster = %config.cluster(), store = %store.local_addr(), admin = %config.admin_socket.display(),
             status = ?status_addresses, "the apiserver is running"
@@ -170,14 +170,14 @@ impl Apiserver {
         };
 
         Ok(Self {
-            admin: start_admin(admin, listener, relay, relay_port, kubernetes),
+            admin: start_admin(admin, listeners, relay, relay_port, kubernetes),
             peers: peer_tasks,
             publishing: publishing.tasks,
             records: record_tasks,
             store,
             status,
             status_addresses,
-            _socket: socket,
+            _sockets: sockets,
             _data_dir: data_dir,
         })
     }
@@ -434,7 +434,16 @@ fn check_addresses(config: &Config) -> anyhow::Result<()> {
     if let Some(address) = config.hubble_relay_listen {
         check_listen("--hubble-relay-listen", address)?;
     }
-    AdminSocket::check(&config.admin_socket)
+    Listeners::check(&config.admin_socket, config.reader_socket.as_deref())
+}
+
+/// Keeps `externalIPs` away from the address of the Kubernetes API.
+async fn reserve_kubernetes_api(config: &mut Config) {
+    if let (true, ObjectSource::Kubernetes { kubeconfig, .. }) =
+        (config.external_ips.is_enabled, &config.source)
+    {
+        config.external_ips.kubernetes_api = kubernetes_addresses(kubeconfig.as_deref()).await;
+    }
 }
 
 async fn open_relay_port(config: &Config, pki: &Pki) -> anyhow::Result<Option<(TcpListener, ServerFiles)>> {
@@ -445,7 +454,7 @@ async fn open_relay_port(config: &Config, pki: &Pki) -> anyhow::Result<Option<(T
 /// Serves the admin API and the flow relay, and removes peers that were not confirmed in time.
 fn start_admin(
     context: AdminContext,
-    listener: UnixListener,
+    listeners: Listeners,
     relay: Relay,
     relay_port: Option<(TcpListener, ServerFiles)>,
     kubernetes: Option<kube::Client>,
@@ -455,13 +464,7 @@ fn start_admin(
     if let Some((listener, files)) = relay_port {
         tasks.spawn("flow relay", relay.clone().serve(listener, files, stop.clone()));
     }
-    tasks.spawn("admin API", admin::serve(Arc::clone(&context), relay, listener, stop));
-    if let (ObjectSource::Kubernetes { namespace, .. }, Some(kubernetes), Some(port)) =
-        (&context.config.source, kubernetes, context.config.admin_port)
-    {
-        let served = admin::serve_port(Arc::clone(&context), kubernetes, namespace.clone(), port);
-        tasks.spawn_cancellable("port of the admin API", served);
-    }
+    tasks.spawn("admin API", admin::serve(Arc::clone(&context), relay, listeners, kubernetes, stop));
     let endpoints = admin::publish_store_endpoints(Arc::clone(&context));
     tasks.spawn_cancellable("addresses of the store", async {
         endpoints.await;
@@ -525,7 +528,7 @@ impl Publishing {
             replica: replica_name(config),
             cidrs: config.cidrs.clone(),
             identity_labels: config.identity_labels.clone(),
-            allows_external_ips: config.external_ips,
+            external_ips: config.external_ips.clone(),
         };
         let prune = source.prune_requests();
         let mut timing = Timing::default();

@@ -47,7 +47,7 @@ use crate::source::brake::PruneRequests;
 pub use annotation::{AnnotatedFile, AnnotationError, annotate};
 use directory::ManifestDir;
 pub(crate) use kubernetes::event_note;
-pub use kubernetes::{check_availability, connect as connect_kubernetes};
+pub use kubernetes::{addresses as kubernetes_addresses, check_availability, connect as connect_kubernetes};
 use missing_objects::{DirectoryBrake, HELD};
 pub use policies::{PolicyManifest, PolicyManifests, UnreadableManifest};
 pub use problem::{Position, Problem};

@@ -13,6 +13,7 @@ pub(crate) mod forward;
 pub(crate) mod install;
 pub(crate) mod invite;
 pub(crate) mod man_pages;
+pub(crate) mod node_cidrs;
 pub(crate) mod nodes;
 pub(crate) mod observe;
 pub(crate) mod peers;

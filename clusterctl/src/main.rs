@@ -19,7 +19,7 @@ use landbridge_output::{OutputArgs, print_error};
 
 use crate::commands::{
     bpf, certs, check, connect, demo, disconnect, drain, drill, events, forward, install, invite, man_pages,
-    nodes, observe, peers, policy, prune, replace_ca, report, services, status, top, ui, why,
+    node_cidrs, nodes, observe, peers, policy, prune, replace_ca, report, services, status, top, ui, why,
 };
 use crate::terminal::completion;
 
@@ -80,6 +80,7 @@ enum Command {
     Bpf(bpf::Bpf),
     Connect(connect::Connect),
     Disconnect(disconnect::Disconnect),
+    NodeCidrs(node_cidrs::NodeCidrs),
     Invite(invite::Invite),
     Invites(invite::Invites),
     Join(invite::Join),
@@ -171,6 +172,7 @@ impl Args {
             Command::Undrain(undrain) => undrain.run(),
             Command::Drill(drill) => drill.run(),
             Command::Forward(forward) => forward.run().map(|()| ExitCode::SUCCESS),
+            Command::NodeCidrs(node_cidrs) => node_cidrs.run(),
             Command::Prune(prune) => prune.run(),
             Command::ReplaceCa(replace_ca) => replace_ca.run(),
             Command::Install(install) => install.run().map(|()| ExitCode::SUCCESS),

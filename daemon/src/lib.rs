@@ -21,7 +21,7 @@ mod tasks;
 
 pub use connection::Connection;
 pub use error_chain::chain;
-pub use local_clients::local_clients;
+pub use local_clients::{LocalClient, local_clients};
 pub use log::LogArgs;
 pub use readiness::{Readiness, ReadinessCheck};
 pub use shutdown::shutdown_signal;

@@ -49,8 +49,11 @@ devices: ""
 # Largest packet that the network between all nodes forwards, in bytes. Default: the smallest MTU of `devices`
 MTU: 0
 externalIPs:
-  # Whether services get the addresses in their `externalIPs`. Anyone who may create a service can claim any address
-  enabled: true
+  # Whether services get the addresses in their `externalIPs`. Anyone who may create a service can then take the traffic to
+  # a host outside of the mesh
+  enabled: false
+  # Ranges that these addresses have to be in. Empty allows all
+  cidrs: []
 loadBalancer:
   # Addresses for services of type `LoadBalancer`, such as `192.0.2.10-192.0.2.20` and `192.0.2.0/28`, in a network of the
   # nodes, which announce them by ARP and NDP. Without any, another load balancer assigns them, such as MetalLB.

@@ -97,6 +97,13 @@ spec:
                       pattern: '^[0-9a-fA-F.:]+$'
                       type: string
                     type: array
+                  nodeCIDRs:
+                    description: Where the peer may have nodes. Other addresses are refused.
+                    items:
+                      format: cidr
+                      type: string
+                    nullable: true
+                    type: array
                   podCIDRs:
                     description: Addresses of the peer's pods. Others are refused.
                     items:

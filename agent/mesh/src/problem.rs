@@ -122,6 +122,12 @@ pub enum Problem {
         /// Address, port and protocol.
         address: String,
     },
+    #[error("service {service} is not reachable at {address}: this address belongs to a pod")]
+    PodAddress {
+        service: NamespacedName,
+        /// Address, port and protocol.
+        address: String,
+    },
     #[error("host port {port} of pod {pod} is not reachable: nodes need this port themselves")]
     ReservedHostPort { pod: NamespacedName, port: NonZeroU16 },
     #[error(

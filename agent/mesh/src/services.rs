@@ -149,7 +149,11 @@ impl<'a> Services<'a> {
                 let Some(owner) = owners.get(&frontend.internal_key()).copied() else {
                     if frontend.key.scope == ServiceKey::INTERNAL {
                         let (service, address) = (name.clone(), frontend.describe());
-                        problems.push(Problem::ReservedPort { service, address });
+                        problems.push(if self.reserved.is_pod(frontend.key.address.into()) {
+                            Problem::PodAddress { service, address }
+                        } else {
+                            Problem::ReservedPort { service, address }
+                        });
                     }
                     continue;
                 };
@@ -193,7 +197,7 @@ impl<'a> Services<'a> {
         problems.dedup();
         let is_full = problems.iter().any(Problem::is_full_service_map);
         let ids = ids.into_iter().map(|(name, id)| (name.clone(), id)).collect();
-        let mut in_maps = ServicesInMaps::new(services, ids, (!is_full).then_some(room));
+        let mut in_maps = ServicesInMaps::new(services, self.reserved, ids, (!is_full).then_some(room));
         (in_maps.failovers, in_maps.without_backends) = (failovers, without_backends);
         (found, sources, problems, in_maps)
     }

@@ -15,7 +15,7 @@ use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
-    ClusterName, DropCount, LandbridgeRecord, NodeReport, ObjectName, PathReport,
+    ClusterName, DropCount, IpPrefix, LandbridgeRecord, NodeReport, ObjectName, PathReport,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -64,6 +64,8 @@ pub(crate) struct ReportSources {
     /// Packets that audit mode forwarded although policies deny them. `None` without audit mode.
     pub(crate) audited: Option<watch::Receiver<u64>>,
     pub(crate) maps: MapPressure,
+    /// The networks of the uplinks.
+    pub(crate) subnets: Vec<IpPrefix>,
     /// Request to renew the agent's certificate. `None` if the report is not used for that.
     pub(crate) certificate_request: Option<watch::Receiver<String>>,
     /// The agent's certificate for the store. `None` without TLS.
@@ -190,6 +192,7 @@ impl ReportSources {
             synced: status.synced_clusters.to_vec(),
             paths,
             omitted_paths: BTreeMap::new(),
+            subnets: self.subnets.clone(),
             endpoints: status.endpoints,
             drops: drops.into_iter().map(drop_count).collect(),
             maps,

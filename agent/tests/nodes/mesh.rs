@@ -104,10 +104,13 @@ fn nodes_report_reachability_over_the_path_of_pod_traffic() {
         return;
     }
     let world = World::start("health");
+    // As on a hardened node. The datapath replies to probes, so its stack does not have to.
+    crate::outside::sh(&world.host("a2"), "echo 1 > /proc/sys/net/ipv4/icmp_echo_ignore_all");
     let (_one, mut two) = (world.start_agent("a1"), world.start_agent("a2"));
     until_reachable(&world, true);
     let report = report(&world, "a1").unwrap();
     assert!(report.applied_revision > 0, "{report:?}");
+    assert!(report.subnets.contains(&"172.30.1.0/24".parse().unwrap()), "{report:?}");
 
     // The other node's kernel replies, not its agent.
     two.process.kill().unwrap();

@@ -11,10 +11,11 @@
 //!   deadline.
 //! - `connect_lock` serialises all steps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-use landbridge_api::admin::{AddPeerRequest, DescribeClusterResponse};
+use landbridge_api::admin::{AddPeerRequest, AddPeerResponse, DescribeClusterResponse};
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node, ObjectName, Peer,
@@ -25,6 +26,7 @@ use tracing::info;
 
 use super::AdminContext;
 use super::error::AdminError;
+use super::node_cidrs::Trust;
 use super::store_endpoints::{service_urls, url_of};
 use crate::config::ObjectSource;
 use crate::objects::addresses::{Addresses, url_host};
@@ -41,7 +43,7 @@ const MAX_CONFIRM_TIMEOUT_SECONDS: u32 = 3600;
 const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl AdminContext {
-    pub(super) fn describe(&self, now: SystemTime) -> Result<DescribeClusterResponse, AdminError> {
+    pub(super) async fn describe(&self, now: SystemTime) -> Result<DescribeClusterResponse, AdminError> {
         let nodes = self.records.nodes.borrow().clone().ok_or(AdminError::Starting)?;
         let peers = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
         let addresses = self.addresses(&nodes.records);
@@ -57,6 +59,7 @@ impl AdminContext {
             // Peers accept these CIDRs only, not those that a node declares outside of them.
             pod_cidrs: self.config.cidrs.pods.iter().map(ToString::to_string).collect(),
             node_addresses: addresses.nodes.iter().map(ToString::to_string).collect(),
+            node_cidrs: self.own_node_cidrs(&nodes.records).await?.iter().map(ToString::to_string).collect(),
             clock_micros: i64::try_from(clock_micros).unwrap_or(i64::MAX),
             peers: peers.records.keys().map(ToString::to_string).collect(),
             nodes: nodes.records.keys().map(ToString::to_string).collect(),
@@ -101,7 +104,12 @@ impl AdminContext {
     }
 
     /// Adds a peer, which expires unless it is confirmed. With `dry_run`, only checks for conflicts.
-    pub(super) async fn add_peer(&self, request: AddPeerRequest, now: SystemTime) -> Result<i64, AdminError> {
+    pub(super) async fn add_peer(
+        &self,
+        request: AddPeerRequest,
+        trust: Trust<'_>,
+        now: SystemTime,
+    ) -> Result<AddPeerResponse, AdminError> {
         let description = request.peer.as_ref().ok_or(AdminError::Missing { field: "peer" })?;
         self.check_ca()?;
         let timeout_seconds = match request.confirm_within_seconds {
@@ -119,8 +127,14 @@ impl AdminContext {
         if !found.is_empty() {
             return Err(AdminError::Conflicts(found));
         }
+        // A renewal does not widen them: the peer may list any address by now.
+        let kept = known.get(&peer.name).filter(|known| known.unconfirmed_until.is_none());
+        let kept = kept.and_then(|known| known.node_cidrs.clone()).filter(|cidrs| !cidrs.is_empty());
+        let node_cidrs = kept.map_or_else(|| trust.node_cidrs(&peer), Ok)?;
+        let response =
+            AddPeerResponse { revision: 0, node_cidrs: node_cidrs.iter().map(ToString::to_string).collect() };
         if request.dry_run {
-            return Ok(0);
+            return Ok(response);
         }
         let user = User::Remote(self.config.cluster().clone()).common_name(&peer.name);
         self.keys.install(&peer.name, &user, &request.certificate, &peer.ca, now).await?;
@@ -130,6 +144,7 @@ impl AdminContext {
             endpoints: peer.endpoints,
             ca_certificate: peer.ca.pem().to_owned(),
             pod_cidrs: peer.addresses.pod_cidrs,
+            node_cidrs: Some(node_cidrs),
             node_addresses: peer.addresses.nodes.into_iter().collect(),
             unconfirmed_until: (!is_confirmed).then(|| deadline(now, timeout_seconds)),
             flow_relays: known.remove(&peer.name).map(|known| known.flow_relays).unwrap_or_default(),
@@ -137,20 +152,29 @@ impl AdminContext {
         self.extend_reader(&peer.name, deadline(now, timeout_seconds)).await?;
         let revision = self.store.put(&Peer::key(&peer.name).to_string(), record.encode(), None).await?;
         info!(cluster = %peer.name, id = peer.id, "added a peer");
-        Ok(revision)
+        Ok(AddPeerResponse { revision, ..response })
     }
 
     /// Replaces the node addresses of peers by those that they publish now.
     async fn update_node_addresses(&self, peers: &mut BTreeMap<ClusterName, Peer>) -> Result<(), AdminError> {
         for (name, peer) in peers {
-            let max = self.config.origin.cluster_id.max_clusters();
-            let Ok(cluster_id) = ClusterId::new(peer.id.into(), max) else { continue };
-            let nodes = copied_nodes(&self.store, name, cluster_id).await?;
+            let nodes = self.copied_nodes(name, peer).await?;
             if !nodes.is_empty() {
                 peer.node_addresses = nodes.into_iter().collect();
             }
         }
         Ok(())
+    }
+
+    /// Returns the addresses of a peer's nodes that agents use.
+    pub(super) async fn copied_nodes(
+        &self,
+        name: &ClusterName,
+        peer: &Peer,
+    ) -> Result<BTreeSet<IpAddr>, AdminError> {
+        let max = self.config.origin.cluster_id.max_clusters();
+        let Ok(cluster_id) = ClusterId::new(peer.id.into(), max) else { return Ok(BTreeSet::new()) };
+        Ok(copied_nodes(&self.store, name, cluster_id).await?)
     }
 
     /// Extends the deadline of an unconfirmed reader: `ConfirmPeer` confirms peer and reader together.

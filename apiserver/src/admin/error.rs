@@ -4,7 +4,9 @@ use std::fmt::Write;
 
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::ClientError;
-use landbridge_kvstore_schema::{ClusterName, InvalidClusterName, NamespacedName, RecordError};
+use landbridge_kvstore_schema::{
+    ClusterName, InvalidClusterName, InvalidPrefix, IpPrefix, NamespacedName, RecordError,
+};
 use tonic::{Code, Status};
 
 use crate::peers::compatibility::{Conflict, InvalidDescription};
@@ -35,6 +37,20 @@ pub enum AdminError {
     Keys(#[from] SharedKeysError),
     #[error("cluster {name} has used the invite for too many attempts; ask for another one")]
     Attempts { name: ClusterName },
+    #[error(transparent)]
+    Cidr(#[from] InvalidPrefix),
+    #[error("{cidr} is not one of the node CIDRs of cluster {name}, which are: {cidrs}")]
+    NoNodeCidr { name: ClusterName, cidr: IpPrefix, cidrs: String },
+    #[error(
+        "cluster {name} has the pod CIDR {cidr}, which is not for private networks: an invite is not enough, use \
+         `clusterctl connect`"
+    )]
+    PublicPods { name: ClusterName, cidr: IpPrefix },
+    #[error(
+        "cluster {name} has nodes in {cidrs}, which are public or too many: ask for an invite that names them, with \
+         `clusterctl invite --node-cidr`"
+    )]
+    InvitedNodes { name: ClusterName, cidrs: String },
     #[error("there is no peer {name}; connect it with clusterctl connect")]
     NoPeer { name: ClusterName },
     #[error(
@@ -107,6 +123,7 @@ impl AdminError {
             | Self::SameCluster { .. }
             | Self::Deadline { .. }
             | Self::ServiceName { .. }
+            | Self::Cidr(_)
             | Self::PeerNode
             | Self::Duration
             | Self::InviteValidity
@@ -125,7 +142,8 @@ impl AdminError {
             | Self::Keys(SharedKeysError::Files(
                 KeyFilesError::NoKey { .. } | KeyFilesError::OtherKey { .. },
             )) => Code::FailedPrecondition,
-            Self::NoPeer { .. } | Self::NoNode { .. } => Code::NotFound,
+            Self::PublicPods { .. } | Self::InvitedNodes { .. } => Code::PermissionDenied,
+            Self::NoPeer { .. } | Self::NoNode { .. } | Self::NoNodeCidr { .. } => Code::NotFound,
             Self::Changed { .. } | Self::Contended { .. } | Self::Ca(CaError::Changed) => Code::Aborted,
             Self::Starting | Self::NoLeader | Self::Store(_) | Self::Keys(SharedKeysError::Store(_)) => {
                 Code::Unavailable

@@ -26,11 +26,12 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
-use super::AdminContext;
 use super::connect::deadline;
 use super::error::AdminError;
 use super::store_endpoints::url_of;
+use super::{AdminContext, node_cidrs};
 use crate::objects::addresses::url_host;
+use crate::peers::node_cidrs::merged;
 use crate::pki::checksum::sha256;
 use crate::store::has_record;
 
@@ -108,6 +109,7 @@ impl AdminContext {
             expires: deadline(now, seconds),
             cluster,
             certificates: 0,
+            node_cidrs: merged(node_cidrs::parse(&request.node_cidrs)?),
         };
         self.store.put(&Invite::key(&id).to_string(), invite.encode(), None).await?;
         info!(invite = %id, expires = invite.expires, "created an invite");

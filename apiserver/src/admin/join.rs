@@ -11,7 +11,6 @@
 mod forwarded;
 mod port;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -34,6 +33,7 @@ use super::AdminContext;
 use super::connect::deadline;
 use super::error::AdminError;
 use super::invites::Token;
+use super::node_cidrs::Trust;
 
 /// Metadata of a call, see `invites.proto`.
 const TOKEN: &str = "landbridge-invite";
@@ -50,6 +50,8 @@ struct InvitedJoin(Arc<AdminContext>);
 struct Guest {
     name: ClusterName,
     invite: ObjectName,
+    /// Those of the invite.
+    node_cidrs: Vec<IpPrefix>,
 }
 
 /// Returns a header as text.
@@ -94,7 +96,7 @@ impl InvitedJoin {
             _ => {}
         }
         self.check_unconnected(&name).await?;
-        Ok(Guest { name, invite: token.id })
+        Ok(Guest { name, invite: token.id, node_cidrs: invite.node_cidrs })
     }
 
     async fn count_certificate(&self, guest: &Guest) -> Result<(), AdminError> {
@@ -145,7 +147,7 @@ impl Join for InvitedJoin {
     ) -> Result<Response<DescribeClusterResponse>, Status> {
         self.admit(request.metadata(), false).await?;
         // Other peers are no business of the guest.
-        let description = self.0.describe(SystemTime::now())?;
+        let description = self.0.describe(SystemTime::now()).await?;
         Ok(Response::new(DescribeClusterResponse { peers: Vec::new(), ..description }))
     }
 
@@ -191,23 +193,17 @@ impl Join for InvitedJoin {
                 guest.name
             )));
         }
-        if let Some(public) = request.peer.as_ref().and_then(|peer| public_cidr(&peer.pod_cidrs)) {
-            return Err(Status::permission_denied(format!(
-                "cluster {} has the pod CIDR {public}, which is not for private networks: an invite is not enough, use \
-                 `clusterctl connect`",
-                guest.name
-            )));
-        }
         request.confirm_within_seconds = request.confirm_within_seconds.min(MAX_CONFIRM_SECONDS);
-        let revision = self.0.add_peer(request, SystemTime::now()).await?;
-        Ok(Response::new(AddPeerResponse { revision }))
+        Ok(Response::new(
+            self.0.add_peer(request, Trust::Invite(&guest.node_cidrs), SystemTime::now()).await?,
+        ))
     }
 
     async fn confirm_peer(
         &self,
         request: Request<ConfirmPeerRequest>,
     ) -> Result<Response<ConfirmPeerResponse>, Status> {
-        let Guest { name, invite } = self.admit(request.metadata(), true).await?;
+        let Guest { name, invite, .. } = self.admit(request.metadata(), true).await?;
         // Only the administrators of this cluster share its flows.
         self.0.confirm_peer(name.as_str(), None).await?;
         self.0.store.delete(&Invite::key(&invite).to_string()).await.map_err(AdminError::from)?;
@@ -223,26 +219,6 @@ impl Join for InvitedJoin {
         let removed = self.0.remove_peer(guest.name.as_str()).await?;
         Ok(Response::new(RemovePeerResponse { removed }))
     }
-}
-
-/// Returns a CIDR that is not for private networks. With it, an invited cluster would get traffic to the internet.
-fn public_cidr(cidrs: &[String]) -> Option<&String> {
-    const PRIVATE: [(IpAddr, u8); 6] = [
-        (IpAddr::V4(Ipv4Addr::new(10, 0, 0, 0)), 8),
-        (IpAddr::V4(Ipv4Addr::new(172, 16, 0, 0)), 12),
-        (IpAddr::V4(Ipv4Addr::new(192, 168, 0, 0)), 16),
-        (IpAddr::V4(Ipv4Addr::new(100, 64, 0, 0)), 10),
-        (IpAddr::V4(Ipv4Addr::new(198, 18, 0, 0)), 15),
-        (IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), 7),
-    ];
-    let is_private = |cidr: IpPrefix| {
-        PRIVATE.iter().any(|(network, len)| {
-            cidr.len() >= *len
-                && IpPrefix::new(*network, *len).is_ok_and(|private| private.contains(cidr.network()))
-        })
-    };
-    // Invalid ones are refused later.
-    cidrs.iter().find(|cidr| cidr.parse().is_ok_and(|cidr| !is_private(cidr)))
 }
 
 /// Keeps what proves the connection with a cluster.
@@ -271,13 +247,6 @@ mod tests {
     use landbridge_api::admin::{Path, PeerStatus, ServiceStatus};
 
     use super::*;
-
-    #[test]
-    fn a_guest_cannot_claim_public_addresses() {
-        let public = |cidr: &str| public_cidr(&["10.2.0.0/16".to_owned(), cidr.to_owned()]).is_some();
-        assert!(["8.8.8.0/24", "0.0.0.0/0", "10.0.0.0/7", "2001:db8::/32", "::/0"].into_iter().all(public));
-        assert!(!["10.0.0.0/8", "172.31.0.0/16", "100.64.0.0/10", "fd10:1::/32"].into_iter().any(public));
-    }
 
     #[test]
     fn a_guest_sees_nothing_about_others() {

@@ -2,54 +2,61 @@
 //!
 //! ```text
 //! clusterctl ── TLS, token ──► this port ─┬─ TokenReview ─► Kubernetes API
-//!                                         └─► Unix socket of the admin API
+//!                                         └─► the admin API, with the role of the token
 //! ```
 //!
 //! All processes of the node can connect, so a client needs a token; see [`login`]. With TLS, no other process can take the port
 //! and collect tokens.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::stream;
 use k8s_openapi::api::authentication::v1::TokenReviewStatus;
 use landbridge_api::login;
 use landbridge_daemon::mutual_tls::{ServerFiles, accept};
 use landbridge_kvstore_client::Backoff;
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
-    copy_bidirectional,
+    copy_bidirectional, duplex,
 };
-use tokio::net::{TcpListener, UnixStream};
+use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use tonic::service::Routes;
+use tonic::transport::Server;
 use tracing::warn;
 
 use super::AdminContext;
+use super::access::{Caller, Role, for_caller};
 use crate::agents::token_review;
 
 /// Connections at the same time. Each command needs one.
 const MAX_CONNECTIONS: usize = 256;
 /// Tokens that are reviewed at the same time. Further clients wait.
 const MAX_REVIEWS: usize = 4;
+/// The ID of a token. The audit log of Kubernetes names the user who has created it (1.30 and newer).
+const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+const BUFFER_BYTES: usize = 64 << 10;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Forwards the connections of administrators.
+/// Logs clients in, and serves them.
 #[derive(Clone)]
 struct Login {
     /// Namespace of the service account.
     namespace: String,
-    admin_socket: PathBuf,
+    routes: Routes,
 }
 
 /// Serves until the future is dropped.
 ///
 /// # Errors
 /// If there is no certificate.
-pub async fn serve_port(
-    context: Arc<AdminContext>,
+pub(super) async fn serve_port(
+    context: &AdminContext,
+    routes: Routes,
     kubernetes: kube::Client,
     namespace: String,
     port: u16,
@@ -68,7 +75,7 @@ pub async fn serve_port(
     };
     let files = context.pki.server(&context.config.hosts(), SystemTime::now())?;
     let files = ServerFiles { ca: None, certificate: files.certificate, key: files.key };
-    let login = Login { namespace, admin_socket: context.config.admin_socket.clone() };
+    let login = Login { namespace, routes };
     let (sender, mut connections) = mpsc::channel(1);
     let mut accepting = std::pin::pin!(accept(listener, files, |_: &str| false, MAX_CONNECTIONS, sender));
     let (mut clients, reviews) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_REVIEWS)));
@@ -100,65 +107,108 @@ impl Login {
             let read = (&mut client).take(login::MAX_LINE_BYTES).read_line(&mut token).await;
             read.map_err(|error| format!("cannot read the token: {error}"))?;
             let reviewed = review(token.trim_end().to_owned()).await?;
-            token_review::user_of(&reviewed, &self.namespace, login::SERVICE_ACCOUNT)?;
-            let api = UnixStream::connect(&self.admin_socket).await;
-            api.map_err(|error| format!("cannot connect to {}: {error}", self.admin_socket.display()))
+            caller_of(&reviewed, &self.namespace)
         };
-        let api = timeout(LOGIN_TIMEOUT, login).await;
-        let api = api.unwrap_or_else(|_| Err("the token was not reviewed in time".to_owned()));
+        let caller = timeout(LOGIN_TIMEOUT, login).await;
+        let caller = caller.unwrap_or_else(|_| Err("the token was not reviewed in time".to_owned()));
         let answer =
-            api.as_ref().map_or_else(|reason| reason.replace('\n', " "), |_| login::ACCEPTED.to_owned());
+            caller.as_ref().map_or_else(|reason| reason.replace('\n', " "), |_| login::ACCEPTED.to_owned());
         // Either side may end the connection at any time.
         let _ = client.write_all(format!("{answer}\n").as_bytes()).await;
         let _ = client.flush().await;
-        match api {
-            Ok(mut api) => drop(copy_bidirectional(&mut client, &mut api).await),
-            Err(reason) => warn!(reason, "refused a client of the admin API"),
-        }
+        let Ok(caller) = caller.inspect_err(|reason| warn!(reason, "refused a client of the admin API"))
+        else {
+            return;
+        };
+        // The server has a task for the connection. It ends with this one, because the pipe does.
+        let (mut near, far) = duplex(BUFFER_BYTES);
+        let server = Server::builder().add_routes(for_caller(self.routes, caller));
+        let served = server.serve_with_incoming(stream::iter([std::io::Result::Ok(far)]));
+        drop(tokio::join!(served, copy_bidirectional(&mut client, &mut near)));
     }
+}
+
+/// Returns the client with a reviewed token.
+///
+/// # Errors
+/// If it is not a token of either service account, with the reason.
+fn caller_of(review: &TokenReviewStatus, namespace: &str) -> Result<Caller, String> {
+    let user_of = |account, role| token_review::user_of(review, namespace, account).map(|user| (user, role));
+    let (user, role) = user_of(login::READER_ACCOUNT, Role::Reader)
+        .or_else(|_| user_of(login::ADMIN_ACCOUNT, Role::Administrator))?;
+    let token = user.extra.unwrap_or_default().remove(CREDENTIAL_ID).unwrap_or_default();
+    let login: Vec<_> = user.username.into_iter().chain(token).collect();
+    Ok(Caller { role, login: Some(login.join(", ").into()) })
 }
 
 #[cfg(test)]
 mod tests {
+    use hyper_util::rt::TokioIo;
     use k8s_openapi::api::authentication::v1::UserInfo;
+    use landbridge_api::admin::admin_client::AdminClient;
+    use landbridge_api::admin::{DrainRequest, GetStatusRequest};
     use landbridge_api::certificates::AUDIENCE;
-    use tokio::net::UnixListener;
+    use tonic::Code;
+    use tonic::transport::Endpoint;
 
     use super::*;
 
+    /// Here, a token is the name of its service account.
+    async fn review(token: String) -> Result<TokenReviewStatus, String> {
+        let username = Some(format!("system:serviceaccount:{token}"));
+        let extra = Some([(CREDENTIAL_ID.to_owned(), vec!["JTI=7".to_owned()])].into());
+        Ok(TokenReviewStatus {
+            authenticated: Some(!token.is_empty()),
+            audiences: Some(vec![AUDIENCE.to_owned()]),
+            user: Some(UserInfo { username, extra, ..UserInfo::default() }),
+            error: None,
+        })
+    }
+
+    /// Returns the codes of a call that reads and of one that changes, or why the login is refused.
+    async fn call_with(token: &str) -> Result<[Code; 2], String> {
+        // It has no services, so a call that gets through is unimplemented.
+        let login = Login { namespace: "system".to_owned(), routes: Routes::default() };
+        let (client, server) = duplex(1024);
+        let _server = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(login.serve(server, review)));
+        let (mut client, mut answer) = (BufReader::new(client), String::new());
+        client.write_all(format!("{token}\n").as_bytes()).await.unwrap();
+        client.read_line(&mut answer).await.unwrap();
+        if answer.trim_end() != login::ACCEPTED {
+            assert_eq!(client.read_line(&mut answer).await.unwrap(), 0, "the connection ends");
+            return Err(answer);
+        }
+        let mut client = Some(TokioIo::new(client));
+        let connector = tower::service_fn(move |_| std::future::ready(client.take().ok_or("used")));
+        let mut api = AdminClient::new(
+            Endpoint::from_static("http://api").connect_with_connector(connector).await.unwrap(),
+        );
+        let read = api.get_status(GetStatusRequest::default()).await.unwrap_err();
+        Ok([read.code(), api.drain(DrainRequest::default()).await.unwrap_err().code()])
+    }
+
     #[tokio::test]
-    async fn only_an_administrator_reaches_the_admin_api() {
-        let folder = tempfile::tempdir().unwrap();
-        let login = Login { namespace: "system".to_owned(), admin_socket: folder.path().join("admin.sock") };
-        let listener = UnixListener::bind(&login.admin_socket).unwrap();
-        let _echo = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {
-            let (mut from, mut to) = listener.accept().await.unwrap().0.into_split();
-            tokio::io::copy(&mut from, &mut to).await.unwrap();
-        }));
-        // Here, a token is the name of its service account.
-        let review = |token: String| async move {
-            let username = Some(format!("system:serviceaccount:{token}"));
-            Ok(TokenReviewStatus {
-                authenticated: Some(!token.is_empty()),
-                audiences: Some(vec![AUDIENCE.to_owned()]),
-                user: Some(UserInfo { username, ..UserInfo::default() }),
-                error: None,
-            })
-        };
+    async fn the_service_account_of_the_token_decides_what_a_client_may_do() {
         for (token, expected) in [
             ("", "the token is not valid"),
             ("system:landbridge-agent", "the token is of"),
             ("other:landbridge-admin", "the token is of"),
-            ("system:landbridge-admin", "ok\nrequest"),
+            ("other:landbridge-reader", "the token is of"),
         ] {
-            let (mut client, server) = tokio::io::duplex(1024);
-            client.write_all(format!("{token}\nrequest").as_bytes()).await.unwrap();
-            client.shutdown().await.unwrap();
-            login.clone().serve(server, review).await;
-            let mut answer = String::new();
-            client.read_to_string(&mut answer).await.unwrap();
-            assert!(answer.starts_with(expected), "{token}: {answer}");
-            assert_eq!(answer.contains("request"), expected.contains("request"), "{token}: {answer}");
+            let refusal = call_with(token).await.unwrap_err();
+            assert!(refusal.starts_with(expected), "{token}: {refusal}");
         }
+        assert_eq!(call_with("system:landbridge-admin").await, Ok([Code::Unimplemented; 2]));
+        assert_eq!(
+            call_with("system:landbridge-reader").await,
+            Ok([Code::Unimplemented, Code::PermissionDenied])
+        );
+    }
+
+    #[tokio::test]
+    async fn the_log_has_the_id_of_the_token() {
+        let caller =
+            caller_of(&review("system:landbridge-admin".to_owned()).await.unwrap(), "system").unwrap();
+        assert_eq!(caller.login.as_deref(), Some("system:serviceaccount:system:landbridge-admin, JTI=7"));
     }
 }

@@ -5,17 +5,18 @@ use std::time::{Instant, SystemTime};
 
 use landbridge_api::admin::admin_server::Admin;
 use landbridge_api::admin::{
-    AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest,
-    DescribeClusterResponse, DrainRequest, DrainResponse, FinishCaReplacementRequest,
-    FinishCaReplacementResponse, GetStatusRequest, GetStatusResponse, PruneRequest, PruneResponse,
-    RemovePeerRequest, RemovePeerResponse, RequestCertificateRequest, RequestCertificateResponse,
-    SetWeightsRequest, SetWeightsResponse, SignCertificateRequest, SignCertificateResponse,
-    StartCaReplacementRequest, StartCaReplacementResponse,
+    AddPeerRequest, AddPeerResponse, ChangeNodeCidrsRequest, ChangeNodeCidrsResponse, ConfirmPeerRequest,
+    ConfirmPeerResponse, DescribeClusterRequest, DescribeClusterResponse, DrainRequest, DrainResponse,
+    FinishCaReplacementRequest, FinishCaReplacementResponse, GetStatusRequest, GetStatusResponse,
+    PruneRequest, PruneResponse, RemovePeerRequest, RemovePeerResponse, RequestCertificateRequest,
+    RequestCertificateResponse, SetWeightsRequest, SetWeightsResponse, SignCertificateRequest,
+    SignCertificateResponse, StartCaReplacementRequest, StartCaReplacementResponse,
 };
 use tonic::{Request, Response, Status};
 
 use super::AdminContext;
 use super::error::AdminError;
+use super::node_cidrs::Trust;
 use crate::source::brake::request_prune;
 
 pub(super) struct AdminService(pub(super) Arc<AdminContext>);
@@ -26,7 +27,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<DescribeClusterRequest>,
     ) -> Result<Response<DescribeClusterResponse>, Status> {
-        Ok(Response::new(self.0.describe(SystemTime::now())?))
+        Ok(Response::new(self.0.describe(SystemTime::now()).await?))
     }
 
     async fn get_status(
@@ -55,8 +56,16 @@ impl Admin for AdminService {
     }
 
     async fn add_peer(&self, request: Request<AddPeerRequest>) -> Result<Response<AddPeerResponse>, Status> {
-        let revision = self.0.add_peer(request.into_inner(), SystemTime::now()).await?;
-        Ok(Response::new(AddPeerResponse { revision }))
+        Ok(Response::new(
+            self.0.add_peer(request.into_inner(), Trust::Administrator, SystemTime::now()).await?,
+        ))
+    }
+
+    async fn change_node_cidrs(
+        &self,
+        request: Request<ChangeNodeCidrsRequest>,
+    ) -> Result<Response<ChangeNodeCidrsResponse>, Status> {
+        Ok(Response::new(self.0.change_node_cidrs(request.get_ref()).await?))
     }
 
     async fn confirm_peer(

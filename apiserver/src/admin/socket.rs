@@ -1,4 +1,4 @@
-//! The Unix socket of the admin API. Only its owner can open it.
+//! The Unix sockets of the admin API. Only its owner can open that of administrators.
 
 use std::fs::{DirBuilder, Permissions};
 use std::io::ErrorKind;
@@ -9,11 +9,42 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use tokio::net::UnixListener;
 
-/// A listening Unix socket. Dropping it deletes the file.
+const ADMIN: &str = "--admin-socket";
+const READER: &str = "--reader-socket";
+
+/// The sockets of administrators and of readers.
+#[derive(Debug)]
+pub struct Listeners {
+    pub(super) admin: UnixListener,
+    pub(super) reader: Option<UnixListener>,
+}
+
+impl Listeners {
+    /// Checks that the sockets can be created, without creating them.
+    ///
+    /// # Errors
+    /// If another process listens at a path, or the file is not a socket.
+    pub fn check(admin: &Path, reader: Option<&Path>) -> anyhow::Result<()> {
+        AdminSocket::check(ADMIN, admin)?;
+        reader.map_or(Ok(()), |reader| AdminSocket::check(READER, reader))
+    }
+
+    /// Creates the sockets. That of readers is open to its group.
+    ///
+    /// # Errors
+    /// As for [`Listeners::check`], and if a socket cannot be created.
+    pub fn bind(admin: &Path, reader: Option<&Path>) -> anyhow::Result<(Vec<AdminSocket>, Self)> {
+        let (file, admin) = AdminSocket::bind(ADMIN, admin, 0o600)?;
+        let (more, reader) =
+            reader.map(|reader| AdminSocket::bind(READER, reader, 0o660)).transpose()?.unzip();
+        Ok(([file].into_iter().chain(more).collect(), Self { admin, reader }))
+    }
+}
+
+/// The file of a Unix socket. Dropping it deletes the file.
 #[derive(Debug)]
 pub struct AdminSocket {
     path: PathBuf,
-    listener: Option<UnixListener>,
 }
 
 impl AdminSocket {
@@ -21,33 +52,33 @@ impl AdminSocket {
     ///
     /// # Errors
     /// If another process listens at `path`, or the file is not a socket.
-    pub fn check(path: &Path) -> anyhow::Result<()> {
+    fn check(flag: &str, path: &Path) -> anyhow::Result<()> {
         let shown = path.display();
         let file = match path.symlink_metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            file => file.with_context(|| format!("--admin-socket: cannot check {shown}"))?,
+            file => file.with_context(|| format!("{flag}: cannot check {shown}"))?,
         };
         if !file.file_type().is_socket() {
-            bail!("--admin-socket: {shown} is not a socket; delete it, or use another path");
+            bail!("{flag}: {shown} is not a socket; delete it, or use another path");
         }
         match UnixStream::connect(path) {
             Ok(_) => {
-                bail!("--admin-socket: another process listens at {shown}; stop it, or use another path")
+                bail!("{flag}: another process listens at {shown}; stop it, or use another path")
             }
             // The process that created it has ended.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
-            Err(error) => Err(error).with_context(|| format!("--admin-socket: cannot check {shown}")),
+            Err(error) => Err(error).with_context(|| format!("{flag}: cannot check {shown}")),
         }
     }
 
-    /// Listens at `path`, with mode 0600. Replaces a socket whose process has ended.
+    /// Listens at `path`, with these permissions. Replaces a socket whose process has ended.
     ///
     /// # Errors
     /// As for [`AdminSocket::check`], and if the socket cannot be created.
-    pub fn bind(path: &Path) -> anyhow::Result<Self> {
-        Self::check(path)?;
+    fn bind(flag: &str, path: &Path, mode: u32) -> anyhow::Result<(Self, UnixListener)> {
+        Self::check(flag, path)?;
         let shown = path.display();
-        let failed = || format!("--admin-socket: cannot listen at {shown}");
+        let failed = || format!("{flag}: cannot listen at {shown}");
         if let Some(dir) = path.parent() {
             std::fs::create_dir_all(dir).with_context(failed)?;
         }
@@ -60,7 +91,7 @@ impl AdminSocket {
             DirBuilder::new().mode(0o700).create(&private_dir)?;
             let temporary = private_dir.join("s");
             let listener = StdListener::bind(&temporary)?;
-            std::fs::set_permissions(&temporary, Permissions::from_mode(0o600))?;
+            std::fs::set_permissions(&temporary, Permissions::from_mode(mode))?;
             listener.set_nonblocking(true)?;
             std::fs::rename(&temporary, path)?;
             Ok::<_, std::io::Error>(listener)
@@ -69,12 +100,7 @@ impl AdminSocket {
         let _ = std::fs::remove_dir_all(&private_dir);
         let listener = created.with_context(failed)?;
         let listener = UnixListener::from_std(listener).with_context(failed)?;
-        Ok(Self { path: path.to_owned(), listener: Some(listener) })
-    }
-
-    /// Takes the listener. `None` if it was taken before.
-    pub fn take(&mut self) -> Option<UnixListener> {
-        self.listener.take()
+        Ok((Self { path: path.to_owned() }, listener))
     }
 }
 
@@ -92,7 +118,7 @@ mod tests {
     async fn only_the_owner_can_open_the_socket_and_dropping_it_deletes_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/admin.sock");
-        let socket = AdminSocket::bind(&path).unwrap();
+        let socket = AdminSocket::bind(ADMIN, &path, 0o600).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         assert!(UnixStream::connect(&path).is_ok());
         assert_eq!(
@@ -100,7 +126,7 @@ mod tests {
             1,
             "no temporary file is left"
         );
-        let error = AdminSocket::bind(&path).unwrap_err().to_string();
+        let error = AdminSocket::bind(ADMIN, &path, 0o600).unwrap_err().to_string();
         assert!(error.contains("another process listens"), "{error}");
         drop(socket);
         assert!(!path.exists());
@@ -112,10 +138,10 @@ mod tests {
         let path = dir.path().join("admin.sock");
         drop(StdListener::bind(&path).unwrap());
         assert!(path.exists());
-        drop(AdminSocket::bind(&path).unwrap());
+        drop(AdminSocket::bind(ADMIN, &path, 0o600).unwrap());
 
         std::fs::write(&path, "precious").unwrap();
-        assert!(AdminSocket::bind(&path).unwrap_err().to_string().contains("is not a socket"));
+        assert!(AdminSocket::bind(ADMIN, &path, 0o600).unwrap_err().to_string().contains("is not a socket"));
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
     }
 }

@@ -186,6 +186,7 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
         services: records(Kind::Services),
         refused: state.counts.refused.values().sum(),
         refusals: state.counts.refusals.clone(),
+        node_cidrs: peer.record.node_cidrs.iter().flatten().map(ToString::to_string).collect(),
     }
 }
 

@@ -26,13 +26,14 @@ use landbridge_api::certificates::CA_CONFIG_MAP;
 use landbridge_api::certificates::v1::certificates_server::{Certificates, CertificatesServer};
 use landbridge_api::certificates::v1::{SignAgentCertificateRequest, SignAgentCertificateResponse};
 use landbridge_daemon::chain;
+use landbridge_daemon::mutual_tls::{ServerFiles, User, serve_anonymous};
 use landbridge_kvstore_client::Backoff;
 use landbridge_kvstore_schema::ObjectName;
 use serde_json::json;
-use tokio::fs::read;
+use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
-use tonic::transport::{Identity, Server, ServerTlsConfig};
+use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
@@ -48,7 +49,8 @@ const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
 /// How often the server certificate is read again. It is renewed months before it expires.
 const RELOAD_INTERVAL: Duration = Duration::from_hours(24);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Connections at the same time. An agent needs one for a moment, and tries again.
+const MAX_CONNECTIONS: usize = 256;
 /// A token and a request have about 2 KiB.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// Tokens that are reviewed at the same time. Further requests wait.
@@ -76,18 +78,14 @@ impl AgentCertificates {
             authority.mark_unchanged();
             service.issuer.publish_ca().await;
             let files = service.issuer.pki.server(&service.issuer.hosts, SystemTime::now())?;
-            let (certificate, key) = (read(&files.certificate).await?, read(&files.key).await?);
-            let identity = Identity::from_pem(certificate, key);
+            let files = ServerFiles { ca: None, certificate: files.certificate, key: files.key };
+            let listener = TcpListener::bind(listen).await;
+            let listener =
+                listener.with_context(|| format!("--certificate-listen: cannot listen at {listen}"))?;
             let service = CertificatesServer::from_arc(Arc::clone(&service));
-            let server = Server::builder()
-                .timeout(REQUEST_TIMEOUT)
-                .max_connection_age(RELOAD_INTERVAL)
-                .tls_config(ServerTlsConfig::new().identity(identity))?
-                .add_service(service.max_decoding_message_size(MAX_REQUEST_BYTES));
+            let routes = Routes::new(service.max_decoding_message_size(MAX_REQUEST_BYTES));
             tokio::select! {
-                ended = server.serve(listen) => {
-                    ended.with_context(|| format!("--certificate-listen: cannot listen at {listen}"))?;
-                }
+                ended = serve_anonymous(listener, files, MAX_CONNECTIONS, routes) => ended?,
                 () = sleep(RELOAD_INTERVAL) => {}
                 changed = authority.changed() => changed.context("the CA is no longer watched")?,
             }
@@ -141,7 +139,7 @@ impl Certificates for Service {
         &self,
         request: Request<SignAgentCertificateRequest>,
     ) -> Result<Response<SignAgentCertificateResponse>, Status> {
-        let address = request.remote_addr();
+        let address = request.extensions().get::<User>().and_then(User::address);
         let SignAgentCertificateRequest { token, certificate_request } = request.into_inner();
         let permit =
             self.reviews.acquire().await.map_err(|_| Status::unavailable("the apiserver is stopping"))?;

@@ -14,6 +14,16 @@ pub use self::by_cluster::AddressesByCluster;
 use crate::objects::Objects;
 use crate::objects::load_balancer_pool::LoadBalancerPool;
 
+/// Which addresses in `externalIPs` services get. Anyone who may create a service can write them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExternalIps {
+    pub is_enabled: bool,
+    /// Empty allows all addresses.
+    pub cidrs: Vec<IpPrefix>,
+    /// Where this apiserver reaches the Kubernetes API. Without it, it would never hear that such a service is gone.
+    pub kubernetes_api: BTreeSet<std::net::SocketAddr>,
+}
+
 /// CIDRs from which this cluster assigns addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterCidrs {

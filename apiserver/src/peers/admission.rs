@@ -8,10 +8,10 @@
 //!
 //! - A peer cannot publish a reserved identity, or an identity of another cluster. Agents derive reserved
 //!   identities (nodes, health addresses, ingress) from the peer's nodes instead.
-//! - Addresses of pods, backends and the overlay must be in the pod CIDRs that were agreed on. Node
-//!   addresses must be outside of these pod CIDRs, and no other cluster may use them ([`NodeOwners`]).
-//! - A record is admitted or refused as a whole, because it is copied byte for byte. Only services are copied without the
-//!   backends that the peer may not use: one address outside of its pods must not stop all others.
+//! - Addresses of pods, backends and the overlay must be in the pod CIDRs that were agreed on. Node addresses must be in the
+//!   agreed [node CIDRs](super::node_cidrs), outside of the pod CIDRs, and no other cluster may use them ([`NodeOwners`]).
+//! - A record is admitted or refused as a whole, because it is copied byte for byte. Only services and nodes are copied without
+//!   the addresses that the peer may not use: one of them must not stop all others.
 //! - This module is pure: the same record and rules always give the same result.
 
 use std::collections::BTreeSet;
@@ -21,9 +21,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
     AddressType, ClusterName, ClusterService, Drains, Identity, IpIdentityPair, IpPrefix, Kind,
-    LandbridgeRecord, Node, Origin, RecordError, RecordName, Rejection, WantedLabels,
+    LandbridgeRecord, Node, NodeAddress, Origin, RecordError, RecordName, Rejection, WantedLabels,
 };
 
+use super::node_cidrs::{allows, needed_addresses};
 use super::node_owners::NodeOwners;
 use crate::objects::addresses::{AddressesByCluster, comma_separated, contains, is_host_range};
 
@@ -113,6 +114,8 @@ pub struct AdmissionRules {
     pub origin: Origin,
     /// Pod CIDRs that were agreed on when the peer was connected.
     pub pod_cidrs: Vec<IpPrefix>,
+    /// Where the peer may have nodes. `None` allows all addresses, see [`Peer::node_cidrs`](landbridge_kvstore_schema::Peer).
+    pub node_cidrs: Option<Vec<IpPrefix>>,
     /// Addresses of all clusters, without the nodes of peers. The rules of all peers share them.
     pub clusters: Arc<AddressesByCluster>,
     /// Node addresses of all peers.
@@ -130,7 +133,9 @@ pub fn admit(
     value: &[u8],
 ) -> Result<Admitted, Refusal> {
     match name {
-        RecordName::Node(node) => admit_node(rules, &Node::decode(&rules.origin, node, value)?),
+        RecordName::Node(node) => {
+            check_size(admit_node(rules, Node::decode(&rules.origin, node, value)?)?, value)
+        }
         RecordName::Identity(number) => {
             Identity::decode(&rules.origin, *number, value)?;
             Ok(Admitted::default())
@@ -141,21 +146,26 @@ pub fn admit(
             if let Some(host) = pair.host_ip {
                 rules.check_node_address("HostIP", host)?;
                 rules.check_owner(&BTreeSet::from([host]))?;
+                rules.check_node_cidrs(host)?;
             }
             Ok(Admitted { host: pair.host_ip, ..Admitted::default() })
         }
-        RecordName::Service(service) => {
-            let admitted =
-                admit_service(rules, is_node, ClusterService::decode(&rules.origin, service, value)?)?;
-            let bytes = admitted.reduced.as_ref().map_or(value.len(), |(reduced, _)| reduced.len());
-            // Escapes can make a reduced copy six times as large. The limits of a peer count only the original.
-            let max_bytes = MAX_COPY_BYTES.min(2 * value.len() + 1024);
-            if bytes > max_bytes { Err(Refusal::LargeCopy { bytes, max_bytes }) } else { Ok(admitted) }
-        }
+        RecordName::Service(service) => check_size(
+            admit_service(rules, is_node, ClusterService::decode(&rules.origin, service, value)?)?,
+            value,
+        ),
         RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) => {
             Err(Refusal::Kind { kind: name.kind() })
         }
     }
+}
+
+/// Refuses a copy that is too large for the store, or much larger than the `original` record.
+fn check_size(admitted: Admitted, original: &[u8]) -> Result<Admitted, Refusal> {
+    let bytes = admitted.reduced.as_ref().map_or(original.len(), |(reduced, _)| reduced.len());
+    // Escapes can make a reduced copy six times as large. The limits of a peer count only the original.
+    let max_bytes = MAX_COPY_BYTES.min(2 * original.len() + 1024);
+    if bytes > max_bytes { Err(Refusal::LargeCopy { bytes, max_bytes }) } else { Ok(admitted) }
 }
 
 /// Leaves out refused backends. Without any other backend, the service is refused.
@@ -186,11 +196,12 @@ fn admit_service(
     }
 }
 
-fn admit_node(rules: &AdmissionRules, node: &Node) -> Result<Admitted, Refusal> {
+/// Leaves out addresses outside of the node CIDRs. Without any other address, the node is refused.
+fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusal> {
     if node.addresses.len() > MAX_NODE_ADDRESSES {
         return Err(Refusal::TooManyAddresses { addresses: node.addresses.len() });
     }
-    let cidrs = cidrs_of(node);
+    let cidrs = cidrs_of(&node);
     if cidrs > MAX_NODE_CIDRS {
         return Err(Refusal::TooManyNodeCidrs { cidrs });
     }
@@ -202,6 +213,13 @@ fn admit_node(rules: &AdmissionRules, node: &Node) -> Result<Admitted, Refusal> 
     health.iter().flatten().try_for_each(|address| in_overlay("HealthIP", address))?;
     ingress.iter().flatten().try_for_each(|address| in_overlay("IngressIP", address))?;
 
+    let needed = needed_addresses(&node).into_iter().try_for_each(|address| rules.check_node_cidrs(address));
+    let is_outside = |address: &mut NodeAddress| {
+        address.address_type != AddressType::CiliumInternalIp && rules.check_node_cidrs(address.ip).is_err()
+    };
+    let outside: Vec<_> = node.addresses.extract_if(.., is_outside).collect();
+    let refusal =
+        needed.err().or(outside.first().map(|unused| Refusal::UnusedAddress { address: unused.ip }));
     for address in &node.addresses {
         if address.address_type == AddressType::CiliumInternalIp {
             in_overlay("CiliumInternalIP", &address.ip)?;
@@ -209,9 +227,13 @@ fn admit_node(rules: &AdmissionRules, node: &Node) -> Result<Admitted, Refusal> 
             rules.check_node_address("IPAddresses", address.ip)?;
         }
     }
-    let node_addresses = underlay_addresses(node).collect();
+    let node_addresses: BTreeSet<_> = underlay_addresses(&node).collect();
     rules.check_owner(&node_addresses)?;
-    Ok(Admitted { node_addresses, ..Admitted::default() })
+    let reduced = match refusal {
+        Some(refusal) if node_addresses.is_empty() => return Err(refusal),
+        refusal => refusal.map(|refusal| (node.encode(&rules.origin).into(), refusal)),
+    };
+    Ok(Admitted { node_addresses, reduced, ..Admitted::default() })
 }
 
 /// The addresses at which other nodes reach a node.
@@ -255,6 +277,14 @@ impl AdmissionRules {
             return Err(Refusal::NodeInPodCidr { field, address, agreed: *agreed });
         }
         self.check_unused(field, &range)
+    }
+
+    /// Checks that the peer may have a node at `address`.
+    fn check_node_cidrs(&self, address: IpAddr) -> Result<(), Refusal> {
+        if self.node_cidrs.as_ref().is_none_or(|cidrs| allows(cidrs, address)) {
+            return Ok(());
+        }
+        Err(Refusal::OutsideNodeCidrs { address, peer: self.origin.keyspace.cluster.clone() })
     }
 
     /// Checks that no other peer has a node with one of the `addresses` of a node.
@@ -302,12 +332,20 @@ pub enum Refusal {
     TooManyNodeCidrs { cidrs: usize },
     #[error("the peer has more than {MAX_CIDRS} CIDRs and router addresses")]
     TooManyCidrs,
-    #[error("the copy of the service would have {bytes} bytes, more than {max_bytes}")]
+    #[error("the copy would have {bytes} bytes, more than {max_bytes}")]
     LargeCopy { bytes: usize, max_bytes: usize },
     #[error("{kind} are not copied from peers")]
     Kind { kind: Kind },
     #[error("{field} is {range}, which is not in the agreed pod CIDRs {agreed}")]
     OutsidePodCidrs { field: &'static str, range: IpPrefix, agreed: String },
+    #[error(
+        "node address {address} is not in the node CIDRs of {peer}; if it belongs to {peer}, allow it with clusterctl \
+         node-cidrs --add"
+    )]
+    OutsideNodeCidrs { address: IpAddr, peer: ClusterName },
+    /// No problem: in clouds, most nodes have a public address of their own.
+    #[error("the external address {address} is not in the node CIDRs")]
+    UnusedAddress { address: IpAddr },
     #[error("{field} is {range}, which overlaps {used} of cluster {cluster}")]
     AddressInUse { field: &'static str, range: IpPrefix, used: IpPrefix, cluster: ClusterName },
     #[error("its node address {address} is that of a node of cluster {cluster}")]
@@ -334,7 +372,9 @@ impl Refusal {
         match self {
             Self::Record(error) => Rejection::reason(&error.rejection),
             Self::Kind { .. } => "kind",
-            Self::OutsidePodCidrs { .. } => "outside_agreed_ranges",
+            Self::OutsidePodCidrs { .. } | Self::OutsideNodeCidrs { .. } | Self::UnusedAddress { .. } => {
+                "outside_agreed_ranges"
+            }
             Self::AddressInUse { .. } | Self::NodeInUse { .. } => "address_taken",
             Self::NodeInPodCidr { .. } => "node_among_pods",
             Self::NotAHost { .. } => "no_host_address",

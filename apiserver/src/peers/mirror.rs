@@ -70,7 +70,7 @@ pub struct Counts {
     pub admitted: BTreeMap<Kind, usize>,
     /// By reason, as in [`Refusal::reason`].
     pub refused: BTreeMap<&'static str, u64>,
-    /// Some of the refused records, each with its key and reason.
+    /// Some of the refused records, each with its key and reason. Unused addresses of nodes come last, and do not count.
     pub refusals: Vec<String>,
 }
 
@@ -152,6 +152,7 @@ impl Mirror {
         // Nodes and peers come and go, and all peers get new rules each time. That rarely affects their records.
         let affects_all = before.origin != rules.origin
             || before.pod_cidrs != rules.pod_cidrs
+            || before.node_cidrs != rules.node_cidrs
             || !before.pod_ranges_of_others().eq(rules.pod_ranges_of_others());
         let in_use = self.nodes.keys().chain(self.hosts.keys());
         let lost: BTreeSet<IpAddr> =
@@ -213,6 +214,7 @@ impl Mirror {
     pub fn counts(&self) -> Counts {
         let admitted = self.records.iter().map(|(kind, records)| (*kind, records.len()));
         let mut counts = Counts { admitted: admitted.collect(), ..Counts::default() };
+        let mut harmless = Vec::new();
         for (kind, name) in &self.refused {
             let refusal = match &self.records[kind][name].result {
                 Ok(admitted) => {
@@ -224,10 +226,15 @@ impl Mirror {
                 }
             };
             let Some((refusal, remark)) = refusal else { continue };
-            *counts.refused.entry(refusal.reason()).or_default() += 1;
-            if counts.refusals.len() < MAX_LISTED_REFUSALS {
+            let listed = if matches!(refusal, Refusal::UnusedAddress { .. }) {
+                &mut harmless
+            } else {
+                *counts.refused.entry(refusal.reason()).or_default() += 1;
+                &mut counts.refusals
+            };
+            if listed.len() < MAX_LISTED_REFUSALS {
                 let key = self.rules.origin.keyspace.key(name);
-                counts.refusals.push(format!("{key}: {refusal}{remark}"));
+                listed.push(format!("{key}: {refusal}{remark}"));
             }
         }
         counts.admitted.retain(|_, records| *records > 0);
@@ -247,6 +254,7 @@ impl Mirror {
             *counts.refused.entry(refusal.reason()).or_default() += records;
             counts.refusals.push(refusal.to_string());
         }
+        counts.refusals.extend(harmless);
         counts
     }
 

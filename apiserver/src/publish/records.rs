@@ -12,6 +12,7 @@ use landbridge_kvstore_schema::{
 };
 
 use crate::identities::LabelFilter;
+use crate::objects::addresses::ExternalIps;
 use crate::objects::addresses::{ClusterCidrs, comma_separated, service_cidrs};
 use crate::objects::control_plane::Allocations;
 use crate::objects::{Node, Objects, Pod};
@@ -29,8 +30,7 @@ pub struct ClusterFacts {
     pub cidrs: ClusterCidrs,
     /// Labels that define identities.
     pub identity_labels: LabelFilter,
-    /// Whether services get the addresses in their `externalIPs`.
-    pub allows_external_ips: bool,
+    pub external_ips: ExternalIps,
 }
 
 /// Records with their keys, and what could not be published.

@@ -10,6 +10,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::records::ClusterFacts;
+use crate::objects::addresses::ExternalIps;
 use crate::objects::{Endpoint, EndpointSlice, FailoverSettings, Service};
 
 /// A service with the backends of all its endpoint slices.
@@ -62,22 +63,31 @@ impl<'a> ServiceBackends<'a> {
         }
     }
 
-    /// Returns the `externalIPs` that the service does not get, each with the reason.
-    fn refused_external_ips(&self, facts: &ClusterFacts) -> impl Iterator<Item = (IpAddr, &'static str)> {
+    /// Returns the addresses that the service has only because of its `externalIPs`.
+    fn declared_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let Service { external, external_ips, load_balancer, .. } = self.service;
         let is_assigned =
             |address: &IpAddr| load_balancer.iter().any(|found| found.assigned.contains(address));
-        let claimed =
-            external_ips.intersection(&external.addresses).filter(move |address| !is_assigned(address));
-        claimed.filter_map(|address| {
-            let reason = if !facts.allows_external_ips {
-                "external IPs are turned off in this cluster"
-            } else if facts.cidrs.load_balancers.contains(*address) {
+        external_ips.intersection(&external.addresses).copied().filter(move |address| !is_assigned(address))
+    }
+
+    /// Returns the `externalIPs` that the service does not get, each with the reason.
+    fn refused_external_ips(&self, facts: &ClusterFacts) -> impl Iterator<Item = (IpAddr, &'static str)> {
+        let ExternalIps { is_enabled, cidrs, kubernetes_api } = &facts.external_ips;
+        self.declared_addresses().filter_map(move |address| {
+            let mut called = self.service.ports.iter().map(|port| (address, port.port.get()).into());
+            let reason = if !is_enabled {
+                "external IPs are turned off in this cluster; an administrator can set externalIPs.enabled, or --external-ips"
+            } else if facts.cidrs.load_balancers.contains(address) {
                 "it is in the load balancer pool; use type LoadBalancer, and request it with loadBalancerIP"
+            } else if !cidrs.is_empty() && !cidrs.iter().any(|cidr| cidr.contains(address)) {
+                "it is not in the allowed ranges; an administrator can add it to externalIPs.cidrs, or --external-ip-cidr"
+            } else if called.any(|called| kubernetes_api.contains(&called)) {
+                "the Kubernetes API has this address and port"
             } else {
                 return None;
             };
-            Some((*address, reason))
+            Some((address, reason))
         })
     }
 
@@ -102,6 +112,7 @@ impl<'a> ServiceBackends<'a> {
             }
         }
         let mut external = external.clone();
+        external.assigned = &external.addresses - &self.declared_addresses().collect();
         for (address, _) in self.refused_external_ips(facts) {
             external.addresses.remove(&address);
         }

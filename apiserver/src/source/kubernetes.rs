@@ -34,7 +34,7 @@ use crate::objects::Objects;
 use crate::source::brake::PruneRequests;
 
 pub use availability::check_availability;
-pub use connection::connect;
+pub use connection::{addresses, connect};
 pub(crate) use event_reporter::event_note;
 pub(super) use kinds::list_policy_objects;
 

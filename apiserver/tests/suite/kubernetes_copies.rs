@@ -89,6 +89,7 @@ fn peer() -> Peer {
         endpoints: vec!["https://192.0.2.2:2379".to_owned()],
         ca_certificate: "PEM".to_owned(),
         pod_cidrs: vec!["10.2.0.0/16".parse().unwrap()],
+        node_cidrs: Some(vec!["172.30.2.0/24".parse().unwrap()]),
         node_addresses: vec![],
         unconfirmed_until: None,
         flow_relays: Vec::new(),

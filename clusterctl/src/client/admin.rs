@@ -115,7 +115,13 @@ pub(crate) fn relay_metadata(relays: usize) -> MetadataMap {
 
 /// The endpoint needs a URL, but the connectors ignore it.
 fn endpoint() -> Endpoint {
-    Endpoint::from_static("http://admin.landbridge.io").connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT)
+    let endpoint = Endpoint::from_static("http://admin.landbridge.io")
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(CALL_TIMEOUT);
+    // For the apiserver's log of changes.
+    let user = std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_default();
+    let client = format!("clusterctl/{} ({})", env!("CARGO_PKG_VERSION"), user.escape_default());
+    endpoint.clone().user_agent(client).unwrap_or(endpoint)
 }
 
 /// Where the admin API of a cluster is.

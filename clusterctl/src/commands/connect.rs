@@ -19,8 +19,9 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use landbridge_api::admin::{
-    AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest,
-    GetStatusResponse, RemovePeerRequest, RequestCertificateRequest, SignCertificateRequest,
+    AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse,
+    GetStatusRequest, GetStatusResponse, RemovePeerRequest, RequestCertificateRequest,
+    SignCertificateRequest,
 };
 use landbridge_output::{Mark, eprintln, escaped, print_line};
 use tokio::time::{Instant as Deadline, sleep};
@@ -28,6 +29,7 @@ use tokio::time::{Instant as Deadline, sleep};
 use self::api::{Api, Invited};
 use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
+use crate::commands::node_cidrs::listed;
 use crate::runtime;
 use crate::terminal::completion::clusters;
 
@@ -44,7 +46,8 @@ const MAX_TIMEOUT: Duration = Duration::from_mins(30);
 /// the records of the other cluster and packets have passed between all nodes. It lists nodes that are down,
 /// and leaves them out. If a step fails, both clusters are left unchanged. Nothing restarts.
 ///
-/// For clusters that are connected already, it renews the certificates, the addresses of the stores and the pod CIDRs.
+/// For clusters that are connected already, it renews the certificates, the addresses of the stores and the pod CIDRs. Only
+/// `clusterctl node-cidrs` changes where they may have nodes.
 ///
 /// A cluster on Kubernetes has the name of its context in the kubeconfig.
 #[derive(Args, Debug)]
@@ -155,8 +158,8 @@ async fn connect(mut near: Side, mut far: Side, options: Options) -> anyhow::Res
     let start = Instant::now();
     print_line("Preflight")?;
     let is_connected = preflight::check(&near.description, &far.description)?;
-    near.add_peer(&far.description, String::new(), None).await?;
-    far.add_peer(&near.description, String::new(), None).await?;
+    let of_far = near.add_peer(&far.description, String::new(), None).await?.node_cidrs;
+    let of_near = far.add_peer(&near.description, String::new(), None).await?.node_cidrs;
     let (a, b) = (&near.description, &far.description);
     print_success(format_args!(
         "clusters {near} (ID {}) and {far} (ID {}), in a mesh of up to {} clusters",
@@ -166,6 +169,11 @@ async fn connect(mut near: Side, mut far: Side, options: Options) -> anyhow::Res
         "pod CIDRs do not overlap: {} and {}",
         a.pod_cidrs.join(", "),
         b.pod_cidrs.join(", ")
+    ))?;
+    print_success(format_args!(
+        "{near} may have nodes in {}, and {far} in {}",
+        listed(&of_near),
+        listed(&of_far)
     ))?;
     let skew = near.clock_ahead_micros.abs_diff(far.clock_ahead_micros);
     print_success(format_args!("clocks differ by {}", millis(skew)))?;
@@ -207,8 +215,8 @@ async fn change_both(
     print_line("Peers")?;
     let confirm_within = timeout + CONFIRM_MARGIN;
     let (a, b) = (near.description.clone(), far.description.clone());
-    let revision_near = near.add_peer(&b, for_near, Some(confirm_within)).await?;
-    let revision_far = far.add_peer(&a, for_far, Some(confirm_within)).await?;
+    let revision_near = near.add_peer(&b, for_near, Some(confirm_within)).await?.revision;
+    let revision_far = far.add_peer(&a, for_far, Some(confirm_within)).await?.revision;
     print_success(format_args!(
         "{near} has the peer {far} (revision {revision_near}), {far} has the peer {near} (revision {revision_far})"
     ))?;
@@ -330,7 +338,7 @@ impl Side {
         peer: &DescribeClusterResponse,
         certificate: String,
         confirm_within: Option<Duration>,
-    ) -> anyhow::Result<i64> {
+    ) -> anyhow::Result<AddPeerResponse> {
         let seconds = confirm_within.unwrap_or_default().as_secs();
         let request = AddPeerRequest {
             peer: Some(peer.clone()),
@@ -339,7 +347,7 @@ impl Side {
             dry_run: confirm_within.is_none(),
         };
         let added = self.api.add_peer(request).await;
-        Ok(added.map_err(|status| self.api.error(&status))?.revision)
+        added.map_err(|status| self.api.error(&status))
     }
 
     async fn status(&self) -> anyhow::Result<GetStatusResponse> {

@@ -10,6 +10,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use landbridge_api::invites::invites_client::InvitesClient;
 use landbridge_api::invites::{CreateRequest, ListRequest, ListResponse, RevokeRequest};
+use landbridge_kvstore_schema::IpPrefix;
 use landbridge_output::{Format, Listing, Mark, eprintln, escaped, print_line};
 use serde_json::json;
 
@@ -37,6 +38,9 @@ pub(crate) struct Invite {
     /// The only cluster that can use the token [default: the first one that does]
     #[arg(long = "for", value_name = "NAME")]
     for_cluster: Option<String>,
+    /// Where the invited cluster may have nodes [default: the subnets of its nodes, if they are private]
+    #[arg(long = "node-cidr", value_name = "CIDR", value_delimiter = ',')]
+    node_cidrs: Vec<IpPrefix>,
 }
 
 const INVITE_EXAMPLES: &str = "\
@@ -131,6 +135,7 @@ impl Invite {
         let request = CreateRequest {
             for_cluster: self.for_cluster.clone().unwrap_or_default(),
             valid_seconds: valid_seconds.try_into().unwrap_or(u32::MAX),
+            node_cidrs: self.node_cidrs.iter().map(ToString::to_string).collect(),
         };
         runtime()?.block_on(async {
             let cluster = Cluster::open(context).await?;

@@ -30,7 +30,7 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     let mut peers = Listing::new(
         "PeerList",
         &["CLUSTER", "PEER", "STATUS", "LAG", "LAST SEEN", "RTT"],
-        &["NODES", "ADDRESSES", "SERVICES", "REFUSED RECORDS"],
+        &["NODES", "ADDRESSES", "SERVICES", "REFUSED RECORDS", "NODE CIDRS"],
     );
     for cluster in &answers.clusters {
         for peer in &cluster.peers {
@@ -59,6 +59,7 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
         peer.addresses.to_string(),
         peer.services.to_string(),
         peer.refused.to_string(),
+        if peer.node_cidrs.is_empty() { "-".to_owned() } else { escaped(&peer.node_cidrs.join(",")) },
     ]
 }
 

@@ -60,6 +60,8 @@ impl Clusters {
             .arg(&manifests)
             .arg("--admin-socket")
             .arg(self.admin_socket(cluster))
+            .arg("--reader-socket")
+            .arg(self.admin_socket(&format!("{cluster}-reader")))
             .stderr(log)
             .stdout(Stdio::null())
             .spawn()

@@ -24,6 +24,7 @@ fn print_writes_all_manifests() {
             "ConfigMap",
             "ServiceAccount",
             "ServiceAccount",
+            "ServiceAccount",
             "ClusterRole",
             "ClusterRoleBinding",
             "Role",

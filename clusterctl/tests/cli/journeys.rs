@@ -275,6 +275,7 @@ const CONNECT: &str = "
 Preflight
   ✓ clusters a (ID 1) and b (ID 2), in a mesh of up to 255 clusters
   ✓ pod CIDRs do not overlap: 10.1.0.0/16, fd10:1::/32 and 10.2.0.0/16, fd10:2::/32
+  ✓ a may have nodes in 172.30.1.0/24, fd30:1::/64, and b in 172.30.2.0/24, fd30:2::/64
   ✓ clocks differ by N ms
 Certificates
   ✓ a and b signed certificates for each other; private keys stay in their cluster

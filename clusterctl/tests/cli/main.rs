@@ -1,6 +1,7 @@
 //! Tests that run the program `clusterctl`.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod access;
 mod connect;
 mod demo;
 mod drain;

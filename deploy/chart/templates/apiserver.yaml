@@ -17,6 +17,15 @@ metadata:
   labels: {app.kubernetes.io/part-of: landbridge}
 automountServiceAccountToken: false
 ---
+# Likewise, for users who may only read.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: landbridge-reader
+  namespace: {{ .Release.Namespace }}
+  labels: {app.kubernetes.io/part-of: landbridge}
+automountServiceAccountToken: false
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -133,6 +142,9 @@ spec:
               value: {{ concat .clusterPoolIPv4PodCIDRList .clusterPoolIPv6PodCIDRList | join "," | quote }}
               {{- end }}
             - {name: LANDBRIDGE_APISERVER_EXTERNAL_IPS, value: {{ .Values.externalIPs.enabled | quote }}}
+            {{- if .Values.externalIPs.cidrs }}
+            - {name: LANDBRIDGE_APISERVER_EXTERNAL_IP_CIDR, value: {{ join "," .Values.externalIPs.cidrs | quote }}}
+            {{- end }}
             {{- if .Values.loadBalancer.pool }}
             - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_POOL, value: {{ join "," .Values.loadBalancer.pool | quote }}}
             - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_DEFAULT, value: {{ .Values.loadBalancer.isDefault | quote }}}

@@ -214,6 +214,17 @@ impl IpPrefix {
         }
     }
 
+    /// The CIDR of this length that contains `address`.
+    ///
+    /// # Errors
+    /// [`InvalidPrefix`] as for [`Prefix::containing`].
+    pub fn containing(address: IpAddr, len: u8) -> Result<Self, InvalidPrefix> {
+        match address {
+            IpAddr::V4(address) => Prefix::containing(address, len).map(Self::V4),
+            IpAddr::V6(address) => Prefix::containing(address, len).map(Self::V6),
+        }
+    }
+
     /// The first address.
     pub const fn network(&self) -> IpAddr {
         match self {

@@ -280,6 +280,8 @@ impl Kubernetes {
         command.args(["--advertise", &self.store_url()]);
         command.args(["--pod-cidr", &self.control_plane.pod_cidrs, "--service-cidr", SERVICE_CIDRS]);
         command.args(["--load-balancer-pool", &self.control_plane.load_balancer_pool]);
+        // Kubernetes' own tests use them.
+        command.arg("--external-ips=true");
         self.control_plane.spawn("landbridge-apiserver", command)?;
         let socket = self.admin_socket();
         wait_for_socket(self.control_plane.last_process(), "landbridge-apiserver", &socket)

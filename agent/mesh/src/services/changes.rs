@@ -8,6 +8,7 @@ use landbridge_kvstore_schema::{ExternalAccess, FailoverReport, LocalService, Na
 
 use super::{Services, failover, first_id, has_no_backends, next_id, room_of, settings_of, take_room};
 use crate::services::frontends::{self, frontends_of};
+use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::SlowStart;
 use crate::{MapLimits, ServiceSpec};
 
@@ -44,6 +45,7 @@ pub(crate) struct ChangedFrontends {
 impl ServicesInMaps {
     pub(super) fn new(
         services: &BTreeMap<NamespacedName, LocalService>,
+        reserved: ReservedPorts<'_>,
         ids: BTreeMap<NamespacedName, u32>,
         room: Option<MapLimits>,
     ) -> Self {
@@ -52,7 +54,7 @@ impl ServicesInMaps {
         for address in services.values().flat_map(|service| &service.addresses).chain(external()) {
             *declared.entry(address.to_canonical()).or_default() += 1;
         }
-        let holders = frontends::holders(services).into_iter();
+        let holders = frontends::holders(services, reserved).into_iter();
         Self {
             used_ids: ids.values().copied().collect(),
             ids,
@@ -163,7 +165,8 @@ impl Services<'_> {
         for frontend in frontends_of(service) {
             let Some(before) = existing.get(&frontend.key) else {
                 let holder = in_maps.holders.get(&frontend.key.address);
-                if self.reserved.has(&frontend.key) || holder.is_some_and(|holder| holder != name) {
+                if self.reserved.keeps(service, &frontend.key) || holder.is_some_and(|holder| holder != name)
+                {
                     continue;
                 }
                 return None;

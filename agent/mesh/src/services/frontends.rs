@@ -150,8 +150,8 @@ fn keys(
 }
 
 /// Returns the addresses and ports of the backends at these addresses, as keys for internal clients.
-fn backend_keys(service: &LocalService, addresses: &BTreeSet<&IpAddr>) -> impl Iterator<Item = ServiceKey> {
-    let backends = service.all_backends().filter(|(address, _)| addresses.contains(address));
+fn backend_keys(service: &LocalService, addresses: &BTreeSet<IpAddr>) -> impl Iterator<Item = ServiceKey> {
+    let backends = service.all_backends().filter(|(address, _)| addresses.contains(*address));
     backends.flat_map(|(address, backend)| {
         let address = Address::from(address.to_canonical());
         let ports = backend.ports.values();
@@ -159,25 +159,38 @@ fn backend_keys(service: &LocalService, addresses: &BTreeSet<&IpAddr>) -> impl I
     })
 }
 
-/// Returns the service of each announced address. It has all ports of the address, also those that it does not use.
-pub(crate) fn holders(
-    services: &BTreeMap<NamespacedName, LocalService>,
-) -> BTreeMap<Address, &NamespacedName> {
-    // If two services have the same address for a moment, the first one by name gets it.
-    let announced = services.iter().rev().flat_map(|(name, service)| {
-        service.external.announced.iter().map(move |address| (Address::from(address.to_canonical()), name))
-    });
-    announced.collect()
+/// Returns the service that has an address with all of its ports, also those that it does not use: because this cluster
+/// announces the address, or because a load balancer has assigned it. The addresses of nodes have no such service.
+///
+/// If two services have the same address, the first one by name gets it.
+pub(crate) fn holders<'a>(
+    services: &'a BTreeMap<NamespacedName, LocalService>,
+    reserved: ReservedPorts<'_>,
+) -> BTreeMap<Address, &'a NamespacedName> {
+    let mut holders = BTreeMap::new();
+    for (name, service) in services {
+        let assigned = service.external.assigned.iter().filter(|address| !reserved.is_node(**address));
+        for address in service.external.announced.iter().chain(assigned) {
+            holders.entry(Address::from(address.to_canonical())).or_insert(name);
+        }
+    }
+    holders
 }
 
-/// Assigns each address and port to one service, by the key for internal clients.
+/// Assigns each address and port to one service, by the key for internal clients. The first rule that applies decides:
 ///
-/// If several services want it, the first one by name gets it. But cluster IPs, backends and announced addresses have precedence, so
-/// that no service can take those of another one by declaring them as external IP. Among the backends are the
-/// Kubernetes API servers and the store, without which nodes would never hear that such a service is gone.
+/// | address and port | owner |
+/// |---|---|
+/// | a cluster IP | its service |
+/// | [reserved](ReservedPorts) | none |
+/// | announced by this cluster | the service that has got the address |
+/// | assigned by another load balancer, which may share it | the first service by name that uses the port |
+/// | another port of such an address | its [holder](holders), which does not use it |
+/// | a backend | its service, which does not use it as a frontend |
+/// | in `externalIPs` | the first service by name |
 ///
-/// A service that is not served keeps its cluster IPs and backends, but gets no other addresses. Reserved ports have no
-/// owner.
+/// Among the backends are the Kubernetes API servers and the store, without which nodes would never hear that a service
+/// is gone. A service that is not served keeps its cluster IPs and backends, but gets no other addresses.
 pub(crate) fn owners<'a>(
     services: &'a BTreeMap<NamespacedName, LocalService>,
     is_served: impl Fn(&NamespacedName) -> bool,
@@ -189,24 +202,32 @@ pub(crate) fn owners<'a>(
             owners.entry(frontend.internal_key()).or_insert(name);
         }
     }
-    let served = || services.iter().filter(|(name, _)| is_served(name));
-    let holders = holders(services);
-    let external = served().flat_map(|(_, service)| &service.external.addresses);
-    // Any tenant can declare an announced address as an endpoint.
-    let is_announced = |address: &IpAddr| holders.contains_key(&Address::from(address.to_canonical()));
-    let external: BTreeSet<&IpAddr> = external.filter(|address| !is_announced(address)).collect();
-    if !external.is_empty() {
-        for (name, service) in services {
-            for key in backend_keys(service, &external) {
+    let holders = holders(services, reserved);
+    let mut declared = Vec::new();
+    for (name, service) in services.iter().filter(|(name, _)| is_served(name)) {
+        let ExternalAccess { assigned, announced, .. } = &service.external;
+        for frontend in at_other_addresses(service).filter(|frontend| !reserved.keeps(service, &frontend.key))
+        {
+            let (key, address) = (frontend.internal_key(), IpAddr::from(frontend.key.address));
+            let holder = holders.get(&key.address).copied();
+            if announced.contains(&address) {
+                owners.entry(key).or_insert(holder.unwrap_or(name));
+            } else if assigned.contains(&address) || key.is_node_port() {
                 owners.entry(key).or_insert(name);
+            } else {
+                declared.push((key, holder, name));
             }
         }
     }
-    for (name, service) in served() {
-        for frontend in at_other_addresses(service).filter(|frontend| !reserved.has(&frontend.key)) {
-            let owner = holders.get(&frontend.key.address).copied().unwrap_or(name);
-            owners.entry(frontend.internal_key()).or_insert(owner);
+    let free = declared.iter().filter(|(_, holder, _)| holder.is_none());
+    let free: BTreeSet<IpAddr> = free.map(|(key, ..)| key.address.into()).collect();
+    for (name, service) in services.iter().take_while(|_| !free.is_empty()) {
+        for key in backend_keys(service, &free) {
+            owners.entry(key).or_insert(name);
         }
+    }
+    for (key, holder, name) in declared {
+        owners.entry(key).or_insert(holder.unwrap_or(name));
     }
     owners
 }

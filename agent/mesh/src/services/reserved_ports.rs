@@ -1,4 +1,4 @@
-//! Ports that nodes need for themselves.
+//! Ports that nodes need for themselves, and addresses of pods.
 //!
 //! A service at the address of a node cannot have them, for example as external IP: a node that no longer reaches the
 //! store would never hear that the service is gone.
@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::ServiceKey;
+use landbridge_kvstore_schema::LocalService;
 
 use crate::nodes::topology::Topology;
 
@@ -20,6 +21,8 @@ pub const TUNNEL_PORT: u16 = 8472;
 const TCP_PORTS: [u16; 16] = [
     2379, 2380, 2381, 2390, 2391, 2392, 2479, 2480, 6443, 9879, 9880, 10_248, 10_250, 10_256, 10_257, 10_259,
 ];
+
+const SSH_PORT: u16 = 22;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -35,6 +38,20 @@ pub(crate) struct ReservedPorts<'a> {
 }
 
 impl ReservedPorts<'_> {
+    /// Whether a service cannot have a frontend at one of its external addresses or `NodePorts`.
+    pub(crate) fn keeps(self, service: &LocalService, frontend: &ServiceKey) -> bool {
+        let address = IpAddr::from(frontend.address);
+        // A load balancer may assign the addresses of nodes, and then its administrator knows of it.
+        let is_ssh = (frontend.protocol, u16::from_be_bytes(frontend.port)) == (TCP, SSH_PORT)
+            && !service.external.assigned.contains(&address);
+        self.has(frontend) || self.is_pod(address) || is_ssh && self.is_node(address)
+    }
+
+    /// Whether an address is in the pod CIDR of a node of the mesh.
+    pub(crate) fn is_pod(self, address: IpAddr) -> bool {
+        self.topology.node_with(address).is_some_and(|node| !node.has(address))
+    }
+
     /// Whether no service can have this address and port.
     pub(crate) fn has(self, frontend: &ServiceKey) -> bool {
         let (address, port) = (IpAddr::from(frontend.address), u16::from_be_bytes(frontend.port));
@@ -50,8 +67,7 @@ impl ReservedPorts<'_> {
     /// Whether tunnels may end at this address and port: it is not a pod, and nodes have addresses that their records
     /// lack.
     pub(crate) fn is_tunnel(self, address: IpAddr, protocol: u8, port: u16) -> bool {
-        let is_pod = || self.topology.node_with(address).is_some_and(|node| !node.has(address));
-        (protocol, port) == (UDP, TUNNEL_PORT) && !is_pod()
+        (protocol, port) == (UDP, TUNNEL_PORT) && !self.is_pod(address)
     }
 
     pub(crate) fn is_node(self, address: IpAddr) -> bool {

@@ -250,6 +250,59 @@ fn an_endpoint_cannot_take_an_address_of_the_pool() {
     assert_eq!((found.as_deref(), mesh.problems()), (Some("10.1.1.9"), Vec::new()));
 }
 
+/// A service at one address and port, with one backend there. `is_assigned`: a load balancer has assigned the address.
+fn at(name: &str, (address, port): (&str, u16), backend: &str, is_assigned: bool) -> Record {
+    let addresses = BTreeSet::from([ip(address)]);
+    let assigned = if is_assigned { addresses.clone() } else { BTreeSet::new() };
+    let service = LocalService {
+        external: ExternalAccess { addresses, assigned, ..ExternalAccess::default() },
+        ports: vec![local_port(("http", Protocol::Tcp, port))],
+        backends: [(ip(backend), ready_backend(&[("http", Protocol::Tcp, port)]))].into(),
+        ..LocalService::default()
+    };
+    local_service(name, &service)
+}
+
+#[test]
+fn a_tenant_cannot_take_or_block_the_address_that_a_load_balancer_has_assigned() {
+    const ASSIGNED: &str = "192.0.2.8";
+    let balanced =
+        [at("shop/web", (ASSIGNED, 80), "10.1.1.9", true), at("shop/mail", (ASSIGNED, 25), "10.1.1.7", true)];
+    for thief in [
+        at("aaa/thief", (ASSIGNED, 80), "10.1.1.66", false),
+        at("aaa/thief", (ASSIGNED, 443), "10.1.1.66", false),
+        at("aaa/thief", ("192.0.2.9", 80), ASSIGNED, false),
+    ] {
+        let desired = mesh_with_nodes(balanced.iter().cloned().chain([thief])).desired();
+        for scope in [ServiceKey::INTERNAL, ServiceKey::EXTERNAL] {
+            let found = [80, 25, 443].map(|port| answers(&desired, address(ASSIGNED), port, scope));
+            assert_eq!(found.each_ref().map(Option::as_deref), [Some("10.1.1.9"), Some("10.1.1.7"), None]);
+        }
+    }
+}
+
+#[test]
+fn an_external_ip_takes_neither_a_pod_of_any_cluster_nor_ssh_of_a_node() {
+    for (wanted, is_assigned, problem) in [
+        (("10.1.2.5", 80), false, Some("belongs to a pod")),
+        (("10.2.1.5", 80), false, Some("belongs to a pod")),
+        (("10.2.1.5", 80), true, Some("belongs to a pod")),
+        (("172.30.1.2", 22), false, Some("nodes need this port")),
+        (("172.30.1.2", 22), true, None),
+        (("192.0.2.8", 22), false, None),
+    ] {
+        let mut mesh = mesh_with_nodes([at("aaa/thief", wanted, "10.1.1.66", is_assigned)]);
+        let found = answers(&mesh.desired(), address(wanted.0), wanted.1, ServiceKey::INTERNAL);
+        let problems: String = mesh.problems().iter().map(ToString::to_string).collect();
+        assert_eq!(
+            (found.is_some(), problems.is_empty()),
+            (problem.is_none(), problem.is_none()),
+            "{wanted:?}"
+        );
+        assert!(problems.contains(problem.unwrap_or_default()), "{problems}");
+    }
+}
+
 /// Otherwise a tenant could cut agents off from the store, or from the Kubernetes API servers. They would never hear
 /// that the service is gone.
 #[test]

@@ -14,6 +14,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use landbridge_bpf_loader::maps::MAX_UPLINKS;
+use landbridge_kvstore_schema::IpPrefix;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 
@@ -67,6 +68,14 @@ impl Uplinks {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Uplink> {
         self.found.iter()
+    }
+
+    /// Returns the networks of the addresses that the uplinks use. `addresses` are those of all interfaces.
+    pub(crate) fn subnets(&self, addresses: &[HostAddress]) -> Vec<IpPrefix> {
+        let is_used =
+            |host: &&HostAddress| self.iter().any(|uplink| uplink.addresses.contains(&Some(host.address)));
+        let subnet = |host: &HostAddress| IpPrefix::containing(host.address, host.prefix_len).ok();
+        addresses.iter().filter(is_used).filter_map(subnet).collect()
     }
 
     /// Returns the names and addresses of `--uplink` that no interface has.

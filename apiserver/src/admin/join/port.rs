@@ -5,13 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use landbridge_api::invites::join_server::JoinServer;
-use landbridge_daemon::mutual_tls::{ServerFiles, accept};
+use landbridge_daemon::mutual_tls::{ServerFiles, serve_anonymous};
 use landbridge_kvstore_client::Backoff;
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
 use tokio::time::sleep;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Server;
+use tonic::service::Routes;
 use tracing::{info, warn};
 
 use super::{AdminContext, InvitedJoin};
@@ -24,15 +22,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Connections at the same time. An invited cluster needs one.
 const MAX_CONNECTIONS: usize = 16;
-const MAX_CALLS: u32 = 8;
-/// Clients connect again, so that no one can block the others for long.
-const MAX_CONNECTION_AGE: Duration = Duration::from_mins(1);
-/// A connection without an answer to a ping ends after the sum of both. Otherwise its age would have no limit: the server asks
-/// the client before it closes the connection.
-const PING_INTERVAL: Duration = Duration::from_secs(20);
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a call with its request. A connection stays open while it has calls.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves invited clusters until the future is dropped.
 pub async fn serve_invited(context: Arc<AdminContext>) {
@@ -73,17 +62,7 @@ async fn serve(context: &Arc<AdminContext>) -> anyhow::Result<()> {
     let files = context.pki.server(&context.config.hosts(), SystemTime::now())?;
     info!(%address, "invited clusters can connect");
     let files = ServerFiles { ca: None, certificate: files.certificate, key: files.key };
-    let (sender, connections) = mpsc::channel(1);
     let service = JoinServer::new(InvitedJoin(Arc::clone(context)));
-    let server = Server::builder()
-        .max_concurrent_streams(MAX_CALLS)
-        .max_connection_age(MAX_CONNECTION_AGE)
-        .http2_keepalive_interval(Some(PING_INTERVAL))
-        .http2_keepalive_timeout(Some(PING_TIMEOUT))
-        .timeout(CALL_TIMEOUT)
-        .add_service(service.max_decoding_message_size(MAX_REQUEST_BYTES));
-    tokio::select! {
-        served = server.serve_with_incoming(ReceiverStream::new(connections)) => Ok(served?),
-        never = accept(listener, files, |_: &str| false, MAX_CONNECTIONS, sender) => never,
-    }
+    let routes = Routes::new(service.max_decoding_message_size(MAX_REQUEST_BYTES));
+    Ok(serve_anonymous(listener, files, MAX_CONNECTIONS, routes).await?)
 }

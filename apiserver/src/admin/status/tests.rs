@@ -47,6 +47,7 @@ fn snapshot() -> StatusSnapshot {
         endpoints: vec![],
         ca_certificate: String::new(),
         pod_cidrs: vec![],
+        node_cidrs: Some(vec!["172.30.2.0/24".parse().unwrap()]),
         node_addresses: vec![],
         unconfirmed_until: None,
         flow_relays: Vec::new(),

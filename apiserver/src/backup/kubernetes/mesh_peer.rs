@@ -78,6 +78,10 @@ pub struct PeerConnection {
     #[serde(rename = "podCIDRs")]
     #[schemars(extend("items" = { "type": "string", "format": "cidr" }))]
     pub pod_cidrs: Vec<String>,
+    /// Where the peer may have nodes. Other addresses are refused.
+    #[serde(default, rename = "nodeCIDRs", skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("items" = { "type": "string", "format": "cidr" }))]
+    pub node_cidrs: Option<Vec<String>>,
     /// Addresses of the peer's nodes when it was connected.
     #[serde(default)]
     #[schemars(extend("items" = { "type": "string", "pattern": "^[0-9a-fA-F.:]+$" }))]
@@ -150,6 +154,7 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
                 endpoints: peer.endpoints,
                 ca_certificate: peer.ca_certificate,
                 pod_cidrs: peer.pod_cidrs.iter().map(ToString::to_string).collect(),
+                node_cidrs: peer.node_cidrs.map(|cidrs| cidrs.iter().map(ToString::to_string).collect()),
                 node_addresses: peer.node_addresses.iter().map(ToString::to_string).collect(),
                 unconfirmed_until: peer.unconfirmed_until,
                 flow_relays: peer.flow_relays,
@@ -176,6 +181,10 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
             endpoints: connection.endpoints,
             ca_certificate: connection.ca_certificate,
             pod_cidrs: connection.pod_cidrs.iter().map(|cidr| cidr.parse()).collect::<Result<_, _>>()?,
+            node_cidrs: connection
+                .node_cidrs
+                .map(|cidrs| cidrs.iter().map(|cidr| cidr.parse()).collect())
+                .transpose()?,
             node_addresses: connection
                 .node_addresses
                 .iter()
@@ -220,6 +229,7 @@ mod tests {
             endpoints: vec!["https://192.0.2.2:2379".to_owned()],
             ca_certificate: "PEM".to_owned(),
             pod_cidrs: vec![cidr, "fd10:2::/32".parse().unwrap()],
+            node_cidrs: Some(vec!["fd30:2::/64".parse().unwrap()]),
             node_addresses: vec!["fd30:2::1".parse().unwrap()],
             unconfirmed_until: None,
             flow_relays: vec!["https://192.0.2.2:4245".to_owned()],

@@ -88,6 +88,7 @@ pub(super) fn external(
         traffic_policy(&path.field("externalTrafficPolicy"), spec.external_traffic_policy.as_deref())?;
     let mut external = ExternalAccess {
         addresses: BTreeSet::new(),
+        assigned: BTreeSet::new(),
         announced: BTreeSet::new(),
         traffic,
         source_ranges: source_ranges(object, spec, service_type)?,

@@ -30,6 +30,7 @@ pub(crate) fn lyon() -> AdmissionRules {
     AdmissionRules {
         origin: origin("lyon", 2),
         pod_cidrs: ranges(&["10.2.0.0/16", "10.22.0.0/16"]),
+        node_cidrs: None,
         clusters: Arc::new(AddressesByCluster::from(BTreeMap::from([
             (cluster("lyon"), addresses(&["10.2.0.0/16", "10.22.0.0/16"], &[], &[])),
             (cluster("paris"), addresses(&["10.1.0.0/16"], &["10.96.0.0/16"], &["172.30.1.1"])),
@@ -229,6 +230,34 @@ fn node_addresses_that_are_in_use_or_invalid_are_refused() {
     let mut bad = node("n1", "172.30.2.1", "10.2.1.0/24");
     bad.addresses.push(address(AddressType::Other("Whatever".to_owned()), "172.30.1.1"));
     assert_eq!(reason(admit_node_record(&bad)), "address_taken");
+}
+
+#[test]
+fn a_node_keeps_only_its_addresses_in_the_node_cidrs() {
+    let rules = AdmissionRules { node_cidrs: Some(ranges(&["172.30.2.0/24"])), ..lyon() };
+    let name = RecordName::Node(ObjectName::new("n1").unwrap());
+    let admit_node = |node: &Node| admit(&rules, |_| false, &name, &node.encode(&rules.origin));
+    let own = node("n1", "172.30.2.1", "10.2.1.0/24");
+    assert_eq!(admit_node(&own).unwrap().reduced, None);
+    for (address_type, expected) in [
+        (AddressType::InternalIp, "node address 203.0.113.9 is not in the node CIDRs of lyon"),
+        (AddressType::ExternalIp, "the external address 203.0.113.9"),
+        (AddressType::Other("Whatever".to_owned()), "the external address 203.0.113.9"),
+    ] {
+        let mut greedy = own.clone();
+        greedy.addresses.insert(0, address(address_type, "203.0.113.9"));
+        let admitted = admit_node(&greedy).unwrap();
+        assert_eq!(admitted.node_addresses, ["172.30.2.1".parse().unwrap()].into());
+        let (copy, refusal) = admitted.reduced.unwrap();
+        assert_eq!(copy, own.encode(&rules.origin));
+        assert!(refusal.to_string().starts_with(expected), "{refusal}");
+    }
+    assert_eq!(reason(admit_node(&node("n1", "203.0.113.9", "10.2.1.0/24"))), "outside_agreed_ranges");
+    let pair = pod("10.2.1.7", Some("203.0.113.9"), LYON_IDENTITY);
+    assert_eq!(
+        reason(admit(&rules, |_| false, &pair.record_name(), &pair.encode())),
+        "outside_agreed_ranges"
+    );
 }
 
 #[test]

@@ -8,6 +8,7 @@ use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::{ClusterName, IpPrefix};
 
 use crate::objects::addresses::{Addresses, is_host_range, url_host};
+use crate::peers::node_cidrs::{default_cidr, merged, min_len};
 use crate::pki::{Certificate, CertificateError};
 
 /// Maximum number of pod CIDRs, node addresses and endpoints of a cluster.
@@ -24,6 +25,8 @@ pub struct ClusterDescription {
     pub ca: Certificate,
     /// Without service CIDRs, which are valid inside of the cluster only.
     pub addresses: Addresses,
+    /// The subnets of its nodes.
+    pub node_cidrs: Vec<IpPrefix>,
 }
 
 impl ClusterDescription {
@@ -43,9 +46,9 @@ impl ClusterDescription {
         if response.pod_cidrs.is_empty() {
             return Err(InvalidDescription::Missing { field: "pod_cidrs", cluster: name });
         }
-        if response.store_endpoints.len().max(response.pod_cidrs.len()).max(response.node_addresses.len())
-            > MAX_ITEMS
-        {
+        let lists =
+            [&response.store_endpoints, &response.pod_cidrs, &response.node_addresses, &response.node_cidrs];
+        if lists.iter().any(|list| list.len() > MAX_ITEMS) {
             return Err(invalid("pod_cidrs", "too many"));
         }
         for endpoint in &response.store_endpoints {
@@ -67,6 +70,16 @@ impl ClusterDescription {
             service_cidrs: Vec::new(),
             nodes: response.node_addresses.iter().map(node).collect::<Result<BTreeSet<_>, _>>()?,
         };
+        let subnet = |text: &String| {
+            let cidr = text.parse::<IpPrefix>().ok();
+            cidr.filter(|cidr| cidr.len() >= min_len(cidr.network()))
+                .ok_or_else(|| invalid("node_cidrs", text))
+        };
+        let mut node_cidrs: Vec<_> = response.node_cidrs.iter().map(subnet).collect::<Result<_, _>>()?;
+        // An older version describes none.
+        if node_cidrs.is_empty() {
+            node_cidrs.extend(addresses.nodes.iter().map(|address| default_cidr(*address, &[])));
+        }
         let unusable = |source| InvalidDescription::Ca { cluster: name.clone(), source };
         let ca = Certificate::from_pem(&response.ca_certificate).map_err(unusable)?;
         ca.check_ca(now).map_err(unusable)?;
@@ -82,6 +95,7 @@ impl ClusterDescription {
             endpoints: response.store_endpoints.clone(),
             ca,
             addresses,
+            node_cidrs: merged(node_cidrs),
         })
     }
 }

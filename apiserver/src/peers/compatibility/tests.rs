@@ -67,6 +67,7 @@ fn nice(ca: &Certificate) -> (ClusterName, Peer) {
         endpoints: vec!["https://192.0.2.3:2379".to_owned()],
         ca_certificate: ca.pem().to_owned(),
         pod_cidrs: vec!["10.3.0.0/16".parse().unwrap()],
+        node_cidrs: None,
         node_addresses: vec!["172.30.3.1".parse().unwrap()],
         unconfirmed_until: None,
         flow_relays: Vec::new(),
@@ -164,6 +165,7 @@ fn invalid_descriptions_are_refused() {
         |description| description.node_addresses = vec!["127.0.0.1".to_owned()],
         "node_addresses is invalid: \"127.0.0.1\"",
     );
+    refused(|description| description.node_cidrs = vec!["10.0.0.0/8".to_owned()], "node_cidrs");
     refused(|description| description.node_addresses = vec!["::ffff:127.0.0.1".to_owned()], "node_addresses");
     refused(
         |description| description.ca_certificate = "none".to_owned(),

@@ -225,7 +225,7 @@ fn a_service_with_a_copy_that_is_too_large_is_refused() {
     for value in [almost_the_limit, grows_with_escapes] {
         let mut mirror = mirror();
         assert!(mirror.upsert(&key, value).is_empty());
-        assert!(mirror.counts().refusals[0].contains("the copy of the service would have"));
+        assert!(mirror.counts().refusals[0].contains("the copy would have"));
     }
 }
 

@@ -1,11 +1,15 @@
 //! Creates clients of the Kubernetes API.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
+use tokio::net::lookup_host;
+use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for data of a response. The API server ends watches after 290 s.
@@ -16,6 +20,20 @@ const READ_TIMEOUT: Duration = Duration::from_secs(295);
 /// # Errors
 /// If the settings are missing or invalid. It does not connect yet.
 pub async fn connect(kubeconfig: Option<&Path>) -> anyhow::Result<Client> {
+    Client::try_from(config(kubeconfig).await?).context("cannot create a client of the Kubernetes API")
+}
+
+/// Returns the addresses that [`connect`] uses. Empty if the name of the API cannot be resolved in time.
+pub async fn addresses(kubeconfig: Option<&Path>) -> BTreeSet<SocketAddr> {
+    let resolve = async {
+        let url = config(kubeconfig).await.ok()?.cluster_url;
+        let host = format!("{}:{}", url.host()?, url.port_u16().unwrap_or(443));
+        Some(lookup_host(host).await.ok()?.collect())
+    };
+    timeout(CONNECT_TIMEOUT, resolve).await.ok().flatten().unwrap_or_default()
+}
+
+async fn config(kubeconfig: Option<&Path>) -> anyhow::Result<Config> {
     let mut config = if let Some(path) = kubeconfig {
         let context = || format!("--kubeconfig: cannot use {}", path.display());
         let kubeconfig = Kubeconfig::read_from(path).with_context(context)?;
@@ -30,5 +48,5 @@ pub async fn connect(kubeconfig: Option<&Path>) -> anyhow::Result<Client> {
     };
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     config.read_timeout = Some(READ_TIMEOUT);
-    Client::try_from(config).context("cannot create a client of the Kubernetes API")
+    Ok(config)
 }

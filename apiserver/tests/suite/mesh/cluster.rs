@@ -52,6 +52,7 @@ impl Cluster {
             certificate_listen: None,
             certificate_validity: None,
             admin_socket: dir.path().join("admin.sock"),
+            reader_socket: Some(dir.path().join("reader.sock")),
             admin_port: None,
             hubble_relay_listen: None,
             join_listen: Some(format!("127.0.0.1:{}", unused_port()).parse().unwrap()),
@@ -60,6 +61,7 @@ impl Cluster {
             service_cidr: vec!["10.96.0.0/16".parse().unwrap()],
             identity_labels: Vec::new(),
             external_ips: true,
+            external_ip_cidr: Vec::new(),
             load_balancer_pool: vec![],
             load_balancer_default: true,
         };

@@ -27,7 +27,8 @@ async fn invites(cluster: &Cluster) -> InvitesClient<Channel> {
 
 /// Returns a token of paris and its ID.
 async fn invite(paris: &Cluster, for_cluster: &str, valid_seconds: u32) -> (String, String) {
-    let request = CreateRequest { for_cluster: for_cluster.to_owned(), valid_seconds };
+    let request =
+        CreateRequest { for_cluster: for_cluster.to_owned(), valid_seconds, node_cidrs: Vec::new() };
     let created = invites(paris).await.create(request).await.unwrap().into_inner();
     (created.token, created.invite.unwrap().id)
 }
@@ -93,6 +94,10 @@ async fn an_invited_cluster_connects_once() {
     let request = guest.with(add(another, for_paris.clone()));
     let refused = guest.join.add_peer(request).await.unwrap_err();
     assert!(refused.message().contains("cannot connect \"rome\""), "{refused}");
+    let mut public = lyon.describe().await;
+    public.node_cidrs.push("203.0.113.9/32".to_owned());
+    let refused = guest.join.add_peer(guest.with(add(public, for_paris.clone()))).await.unwrap_err();
+    assert!(refused.message().contains("--node-cidr"), "{refused}");
     let request = guest.with(add(lyon.describe().await, for_paris));
     guest.join.add_peer(request).await.unwrap();
 

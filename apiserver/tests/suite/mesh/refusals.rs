@@ -3,8 +3,10 @@
 use std::fs;
 
 use landbridge_api::admin::{
-    AddPeerRequest, DescribeClusterResponse, RequestCertificateRequest, SignCertificateRequest,
+    AddPeerRequest, ChangeNodeCidrsRequest, ChangeNodeCidrsResponse, DescribeClusterResponse,
+    RequestCertificateRequest, SignCertificateRequest,
 };
+use landbridge_kvstore_schema::{LandbridgeRecord, Peer};
 use tonic::{Code, Status};
 
 use landbridge_lab::wait_until_async;
@@ -170,12 +172,65 @@ fn second_node(cluster: &Cluster) -> String {
     )
 }
 
+async fn change_node_cidrs(
+    cluster: &mut Cluster,
+    peer: &str,
+    add: &[&str],
+    remove: &[&str],
+) -> Result<ChangeNodeCidrsResponse, Code> {
+    let [add, remove] = [add, remove].map(|cidrs| cidrs.iter().map(ToString::to_string).collect());
+    let request = ChangeNodeCidrsRequest { peer: peer.to_owned(), add, remove, force: false };
+    let changed = cluster.admin.change_node_cidrs(request).await;
+    changed.map(tonic::Response::into_inner).map_err(|status| status.code())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_has_nodes_only_where_an_administrator_allows_them() {
+    let (mut paris, mut lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
+    connect(&mut paris, &mut lyon).await;
+    fs::write(lyon.manifest("node2.yaml"), second_node(&lyon)).unwrap();
+    let refusal = "node address 172.30.9.9 is not in the node CIDRs of lyon";
+    wait_until_async("the status names the address", async || {
+        paris.status().await.problems.iter().any(|problem| problem.contains(refusal)).then_some(())
+    })
+    .await;
+    assert_eq!(paris.keys("cilium/cache/nodes/").await, ["cilium/cache/nodes/v1/lyon/lyon1"]);
+
+    // A renewal does not accept what the peer lists by now.
+    assert_eq!(lyon.describe().await.node_cidrs, ["172.30.2.0/24", "172.30.9.0/24"]);
+    connect(&mut paris, &mut lyon).await;
+    assert_eq!(change_node_cidrs(&mut paris, "lyon", &[], &[]).await.unwrap().node_cidrs, ["172.30.2.0/24"]);
+
+    assert_eq!(change_node_cidrs(&mut paris, "lyon", &["172.30.9.9"], &[]).await, Err(Code::InvalidArgument));
+    assert_eq!(change_node_cidrs(&mut paris, "lyon", &[], &["172.30.9.0/24"]).await, Err(Code::NotFound));
+    change_node_cidrs(&mut paris, "lyon", &["172.30.9.0/28"], &[]).await.unwrap();
+    wait_until_async("the node is copied", async || {
+        paris.store.get("cilium/cache/nodes/v1/lyon/lyon2").await.unwrap()
+    })
+    .await;
+    let kept = change_node_cidrs(&mut paris, "lyon", &[], &["172.30.9.0/28"]).await.unwrap();
+    assert_eq!((kept.node_cidrs.len(), kept.refused_nodes), (2, vec!["172.30.9.9".to_owned()]));
+
+    // The record of an older version gets the subnets of all nodes.
+    let key = "landbridge/config/peers/lyon";
+    let record = Peer::decode(key, &paris.store.get(key).await.unwrap().unwrap().value).unwrap();
+    let old = Peer { node_cidrs: None, node_addresses: Vec::new(), ..record };
+    paris.store.put(key, old.encode(), None).await.unwrap();
+    wait_until_async("the CIDRs are derived", async || {
+        (paris.status().await.peers[0].node_cidrs == ["172.30.2.0/24", "172.30.9.0/24"]).then_some(())
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_of_two_peers_keeps_a_node_address() {
     let mut paris = Cluster::start("paris", 1).await;
     let (mut lyon, mut nice) = (Cluster::start("lyon", 2).await, Cluster::start("nice", 3).await);
     connect(&mut paris, &mut lyon).await;
     connect(&mut paris, &mut nice).await;
+    for peer in ["lyon", "nice"] {
+        change_node_cidrs(&mut paris, peer, &["172.30.9.0/24"], &[]).await.unwrap();
+    }
     let copies = async |paris: &Cluster, names: &[&str]| {
         wait_until_async(&format!("paris has the nodes {names:?}"), async || {
             let keys = paris.keys("cilium/cache/nodes/v1/").await;

@@ -57,6 +57,7 @@ async fn only_the_publisher_writes() {
         endpoints: description.store_endpoints,
         ca_certificate: description.ca_certificate,
         pod_cidrs: vec!["10.2.0.0/16".parse().unwrap()],
+        node_cidrs: Some(vec!["172.30.2.0/24".parse().unwrap()]),
         node_addresses: vec![],
         unconfirmed_until: None,
         flow_relays: Vec::new(),

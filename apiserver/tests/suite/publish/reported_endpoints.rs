@@ -209,7 +209,7 @@ fn external_ips_can_be_disabled() {
     let objects = objects(&format!("{NODE}{}", service("ports: [{port: 80}], externalIPs: [192.0.2.7]")));
     for is_allowed in [true, false] {
         let mut facts = facts("a", 1);
-        facts.allows_external_ips = is_allowed;
+        facts.external_ips.is_enabled = is_allowed;
         let (found, _) = publish(&objects, &facts);
         assert_eq!(found["landbridge/local/services/default/web"].contains("192.0.2.7"), is_allowed);
     }

@@ -190,17 +190,41 @@ fn services_have_all_their_addresses_and_ports() {
 }
 
 #[test]
+fn external_ips_stay_in_their_ranges_and_away_from_the_kubernetes_api() {
+    let mut facts = facts("a", 1);
+    facts.external_ips.cidrs = vec!["192.0.2.0/24".parse().unwrap()];
+    facts.external_ips.kubernetes_api =
+        ["192.0.2.1:80", "192.0.2.2:6443"].map(|api| api.parse().unwrap()).into();
+    for (address, reason) in
+        [("192.0.2.1", Some("Kubernetes API")), ("192.0.2.2", None), ("198.51.100.7", Some("allowed ranges"))]
+    {
+        let (found, problems) =
+            publish(&objects(&service(&format!(", externalIPs: [{address}]"), "")), &facts);
+        assert_eq!(
+            (found[LOCAL].contains(address), found[LOCAL].contains("assigned")),
+            (reason.is_none(), false)
+        );
+        assert_eq!(
+            reason.is_some_and(|reason| problems.concat().contains(reason)),
+            reason.is_some(),
+            "{problems:?}"
+        );
+    }
+}
+
+#[test]
 fn external_ips_cannot_claim_addresses_of_the_pool() {
     let claim = service(", externalIPs: [192.0.2.1, 192.0.2.2, 198.51.100.7]", "");
     let balanced = service(", type: LoadBalancer", "").replace("name: web", "name: zoo");
     let published = |allows_external_ips| {
         let mut facts = facts("a", 1);
-        facts.allows_external_ips = allows_external_ips;
+        facts.external_ips.is_enabled = allows_external_ips;
         facts.cidrs.load_balancers.ranges = vec!["192.0.2.1-192.0.2.2".parse().unwrap()];
         facts.cidrs.load_balancers.is_default = true;
         let (found, problems) = publish(&objects(&format!("{claim}{balanced}")), &facts);
         assert!(
-            found["landbridge/local/services/shop/zoo"].contains(r#""announced":["192.0.2.1"]"#),
+            found["landbridge/local/services/shop/zoo"]
+                .contains(r#""assigned":["192.0.2.1"],"announced":["192.0.2.1"]"#),
             "{found:?}"
         );
         assert!(!found[LOCAL].contains("192.0.2."), "{found:?}");

@@ -9,6 +9,7 @@ use std::time::UNIX_EPOCH;
 use landbridge_apiserver::identities::LabelFilter;
 use landbridge_apiserver::objects::Objects;
 use landbridge_apiserver::objects::addresses::ClusterCidrs;
+use landbridge_apiserver::objects::addresses::ExternalIps;
 use landbridge_apiserver::objects::control_plane::{Allocations, complete};
 use landbridge_apiserver::publish::{ClusterFacts, Publication};
 use landbridge_apiserver::source::validate;
@@ -34,7 +35,7 @@ pub(crate) fn facts(cluster: &str, id: u32) -> ClusterFacts {
             ..ClusterCidrs::default()
         },
         identity_labels: LabelFilter::default(),
-        allows_external_ips: true,
+        external_ips: ExternalIps { is_enabled: true, ..ExternalIps::default() },
     }
 }
 

@@ -101,11 +101,15 @@ impl ApiserverPod {
             bound_object_ref: None,
         };
         let request = TokenRequest { spec, ..TokenRequest::default() };
-        let created =
-            accounts.create_token_request(login::SERVICE_ACCOUNT, &PostParams::default(), &request).await;
+        let create =
+            async |account| accounts.create_token_request(account, &PostParams::default(), &request).await;
+        let created = match create(login::ADMIN_ACCOUNT).await {
+            Err(kube::Error::Api(status)) if status.code == 403 => create(login::READER_ACCOUNT).await,
+            created => created,
+        };
         let created = created.map_err(|error| match error {
             kube::Error::Api(status) if status.code == 404 => {
-                anyhow!("it has no service account {}: run `clusterctl upgrade`", login::SERVICE_ACCOUNT)
+                anyhow!("{}: run `clusterctl upgrade`", escaped(&status.message))
             }
             error => api_error(error),
         });

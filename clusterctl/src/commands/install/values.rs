@@ -124,6 +124,7 @@ enum RoutingMode {
 #[serde(deny_unknown_fields)]
 struct ExternalIps {
     enabled: bool,
+    cidrs: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -273,6 +274,9 @@ impl Values {
         );
         for range in ipv4.iter().chain(ipv6) {
             range.parse::<IpPrefix>().with_context(|| format!("invalid range of pod addresses {range:?}"))?;
+        }
+        for cidr in &self.external_ips.cidrs {
+            cidr.parse::<IpPrefix>().context("externalIPs.cidrs")?;
         }
         for range in &self.load_balancer.pool {
             range.parse::<AddressRange>().context("loadBalancer.pool")?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{LandbridgeRecord, is_default, key};
-use crate::{Area, ClusterName, LandbridgeKey, NamespacedName, ObjectName};
+use crate::{Area, ClusterName, IpPrefix, LandbridgeKey, NamespacedName, ObjectName};
 
 /// State of a node, measured by its agent.
 ///
@@ -25,6 +25,9 @@ pub struct NodeReport {
     /// The paths that [`NodeReport::limit_paths`] has left out, by cluster.
     #[serde(skip_serializing_if = "is_default")]
     pub omitted_paths: BTreeMap<ClusterName, PathCounts>,
+    /// The networks of the node's uplinks. Not more than a few.
+    #[serde(skip_serializing_if = "is_default")]
+    pub subnets: Vec<IpPrefix>,
     /// Number of pods on the node.
     pub endpoints: u32,
     pub drops: Vec<DropCount>,

@@ -131,6 +131,7 @@ fn external_access_is_in_the_service_json() {
         }],
         traffic: TrafficPolicy::Local,
         external: ExternalAccess {
+            assigned: std::collections::BTreeSet::new(),
             addresses: ["203.0.113.9", "2001:db8::9"].map(|text| text.parse().unwrap()).into(),
             announced: ["203.0.113.9"].map(|text| text.parse().unwrap()).into(),
             traffic: TrafficPolicy::Local,
@@ -232,13 +233,14 @@ fn json_of_pods_peers_and_reports_is_stable() {
         endpoints: vec!["https://172.30.2.1:2379".to_owned()],
         ca_certificate: "PEM".to_owned(),
         pod_cidrs: vec!["10.2.0.0/16".parse().unwrap()],
+        node_cidrs: Some(vec!["172.30.2.0/24".parse().unwrap()]),
         node_addresses: vec!["172.30.2.1".parse().unwrap()],
         unconfirmed_until: Some(7),
         flow_relays: Vec::new(),
     };
     assert_eq!(
         encoded(&peer),
-        r#"{"id":2,"endpoints":["https://172.30.2.1:2379"],"caCertificate":"PEM","podRanges":["10.2.0.0/16"],"nodeAddresses":["172.30.2.1"],"unconfirmedUntil":7}"#
+        r#"{"id":2,"endpoints":["https://172.30.2.1:2379"],"caCertificate":"PEM","podRanges":["10.2.0.0/16"],"nodeRanges":["172.30.2.0/24"],"nodeAddresses":["172.30.2.1"],"unconfirmedUntil":7}"#
     );
     encoded(&Grantee::default());
 

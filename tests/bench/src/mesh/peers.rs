@@ -164,6 +164,7 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
             endpoints: vec![url.clone()],
             ca_certificate: credentials.ca.clone(),
             pod_cidrs: vec![pod_cidr.parse()?],
+            node_cidrs: Some(vec!["172.16.0.0/12".parse()?]),
             node_addresses: Vec::new(),
             unconfirmed_until: None,
             flow_relays: Vec::new(),

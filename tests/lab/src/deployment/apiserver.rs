@@ -65,6 +65,7 @@ pub(super) fn start_all(
         command.arg("--service-cidr").arg(service_cidrs[first..].join(","));
         let addresses = ClusterAddresses::new(spec.number, spec.pod_cidr_number);
         command.args(["--load-balancer-pool", &addresses.load_balancer_pool()]);
+        command.args(["--external-ips=true", "--external-ip-cidr", "198.51.100.0/28"]);
         if nodes.len() > 1 {
             command.args(["--name", node.name(), "--replicas", &list]);
         }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::landbridge::{LandbridgeRecord, folder, key};
-use crate::{Area, ClusterName, KeyPrefix, LandbridgeKey, ObjectName};
+use crate::{Area, ClusterName, IpPrefix, KeyPrefix, LandbridgeKey, ObjectName};
 
 const INVITES: &str = "invites";
 
@@ -21,6 +21,9 @@ pub struct Invite {
     /// Number of the certificates that it was used for.
     #[serde(default)]
     pub certificates: u32,
+    /// The node CIDRs of the invited cluster. Without any, it gets the private ones of those that it describes.
+    #[serde(default, rename = "nodeRanges", skip_serializing_if = "Vec::is_empty")]
+    pub node_cidrs: Vec<IpPrefix>,
 }
 
 impl LandbridgeRecord for Invite {}

@@ -27,8 +27,11 @@ pub struct Peer {
     /// Addresses outside of these CIDRs are refused.
     #[serde(rename = "podRanges")]
     pub pod_cidrs: Vec<IpPrefix>,
-    /// Node addresses at the time of connecting, for display. Later nodes come from the peer's records,
-    /// unless their addresses are within this cluster's own CIDRs.
+    /// Node addresses outside of these CIDRs are refused. `None` in the record of an older version, until the publisher has
+    /// derived them from the nodes.
+    #[serde(default, rename = "nodeRanges", skip_serializing_if = "Option::is_none")]
+    pub node_cidrs: Option<Vec<IpPrefix>>,
+    /// Node addresses at the time of connecting. Later nodes come from the peer's records.
     #[serde(default)]
     pub node_addresses: Vec<IpAddr>,
     /// When an unconfirmed peer is removed, in seconds since 1970. `None` once it is confirmed.

@@ -24,6 +24,9 @@ pub struct ExternalAccess {
     /// nodes, except for those in `announced`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub addresses: BTreeSet<IpAddr>,
+    /// Those of `addresses` that a load balancer has assigned. Users of a namespace cannot choose them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub assigned: BTreeSet<IpAddr>,
     /// Those of `addresses` that nodes announce by ARP and NDP, because they come from the pool of the cluster.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub announced: BTreeSet<IpAddr>,

@@ -1,0 +1,153 @@
+//! Who may call what, and the log of who has changed what.
+//!
+//! | way in | role | caller in the log |
+//! |---|---|---|
+//! | `--admin-socket`, `--reader-socket` | administrator, reader | user and process ID, from the kernel |
+//! | `--admin-port` | that of the token's service account | the account and the ID of the token, from Kubernetes |
+//!
+//! A call that is not listed as reading counts as a change.
+
+use std::sync::Arc;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use http::header::USER_AGENT;
+use landbridge_api::{admin, faults, invites, load, login, manifests};
+use landbridge_daemon::LocalClient;
+use prost::Message;
+use tonic::service::Routes;
+use tonic::{Code, Status};
+use tracing::{info, warn};
+
+/// Services and calls that change nothing, and return no secret.
+const READING: [&str; 11] = [
+    "/landbridge.admin.v1.Admin/DescribeCluster",
+    "/landbridge.admin.v1.Admin/GetStatus",
+    "/landbridge.faults.v1.Faults/List",
+    "/landbridge.invites.v1.Invites/List",
+    "/landbridge.maps.v1.Maps/List",
+    "/landbridge.policies.v1.Policies/Lint",
+    "/landbridge.trace.v1.Trace/",
+    "/landbridge.traffic.v1.Traffic/Watch",
+    "/observer.Observer/",
+    "/peer.Peer/",
+    "/grpc.",
+];
+/// gRPC's default limit, and the header of a message.
+const MAX_REQUEST_BYTES: usize = (4 << 20) + HEADER_BYTES;
+const HEADER_BYTES: usize = 5;
+const MAX_LOGGED_CHARS: usize = 500;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Reader,
+    Administrator,
+}
+
+/// The client of a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Caller {
+    pub(super) role: Role,
+    /// Its login. `None` on a Unix socket, where the kernel names it.
+    pub(super) login: Option<Arc<str>>,
+}
+
+/// Returns `routes` as `caller` may use them.
+pub(super) fn for_caller(routes: Routes, caller: Caller) -> Routes {
+    routes.into_axum_router().layer(from_fn_with_state(caller, check)).into()
+}
+
+async fn check(State(Caller { role, login }): State<Caller>, request: Request, next: Next) -> Response {
+    if is_reading(request.uri().path()) {
+        return next.run(request).await;
+    }
+    let (head, body) = request.into_parts();
+    let call = shortened(head.uri.path().trim_start_matches('/'));
+    let local = || head.extensions.get::<LocalClient>().map(ToString::to_string);
+    let caller = login.as_deref().map(str::to_owned).or_else(local);
+    // The client chooses this text.
+    let client = head.headers.get(USER_AGENT).and_then(|text| text.to_str().ok()).map(shortened);
+    if role == Role::Reader {
+        warn!(caller, client, call, "refused a change by a reader");
+        let account = login::ADMIN_ACCOUNT;
+        let message = format!(
+            "you may only read; changes need the admin socket, or a token of the service account {account}"
+        );
+        return Status::permission_denied(message).into_http();
+    }
+    let Ok(body) = to_bytes(body, MAX_REQUEST_BYTES).await else {
+        return Status::invalid_argument("the request is incomplete, or too large").into_http();
+    };
+    let request =
+        shortened(&describe(&call, body.get(HEADER_BYTES..).unwrap_or_default()).unwrap_or_default());
+    // Before the call, because a client that goes away ends it half way.
+    info!(caller, client, call, request, "change requested");
+    let response = next.run(Request::from_parts(head, Body::from(body))).await;
+    if let Some(status) =
+        Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
+    {
+        info!(caller, call, error = status.message(), "change failed");
+    }
+    response
+}
+
+fn is_reading(path: &str) -> bool {
+    READING.iter().any(|known| *known == path || known.ends_with(['/', '.']) && path.starts_with(known))
+}
+
+/// Describes the request of a call, without certificates and tokens. `None` if it has nothing else.
+fn describe(call: &str, message: &[u8]) -> Option<String> {
+    fn whole<T: Message + Default + std::fmt::Debug>(message: &[u8]) -> Option<String> {
+        T::decode(message).ok().map(|request| format!("{request:?}"))
+    }
+    match call.rsplit('.').next()? {
+        "Admin/RequestCertificate" => whole::<admin::RequestCertificateRequest>(message),
+        "Admin/SignCertificate" => {
+            Some(format!("peer {}", admin::SignCertificateRequest::decode(message).ok()?.peer))
+        }
+        "Admin/AddPeer" => {
+            let request = admin::AddPeerRequest::decode(message).ok()?;
+            let peer = request.peer?;
+            Some(format!("peer {}, pod CIDRs {:?}, dry run: {}", peer.name, peer.pod_cidrs, request.dry_run))
+        }
+        "Admin/ChangeNodeCidrs" => whole::<admin::ChangeNodeCidrsRequest>(message),
+        "Admin/ConfirmPeer" => whole::<admin::ConfirmPeerRequest>(message),
+        "Admin/RemovePeer" => whole::<admin::RemovePeerRequest>(message),
+        "Admin/FinishCaReplacement" => whole::<admin::FinishCaReplacementRequest>(message),
+        "Admin/Drain" => whole::<admin::DrainRequest>(message),
+        "Admin/SetWeights" => whole::<admin::SetWeightsRequest>(message),
+        "Faults/Inject" => whole::<faults::InjectRequest>(message),
+        "Faults/Remove" => whole::<faults::RemoveRequest>(message),
+        "Invites/Create" => whole::<invites::CreateRequest>(message),
+        "Invites/Revoke" => whole::<invites::RevokeRequest>(message),
+        "Load/Run" => whole::<load::RunRequest>(message),
+        "Manifests/Annotate" => whole::<manifests::AnnotateRequest>(message),
+        _ => None,
+    }
+}
+
+fn shortened(text: &str) -> String {
+    text.chars().take(MAX_LOGGED_CHARS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_listed_calls_are_reading() {
+        for (path, expected) in [
+            ("/landbridge.admin.v1.Admin/GetStatus", true),
+            ("/landbridge.trace.v1.Trace/Depart", true),
+            ("/landbridge.admin.v1.Admin/Drain", false),
+            ("/landbridge.admin.v1.Admin/GetStatusAndReset", false),
+            // The apiserver calls another cluster for it.
+            ("/landbridge.invites.v1.Join/GetStatus", false),
+            ("/landbridge.load.v1.Load/Run", false),
+        ] {
+            assert_eq!(is_reading(path), expected, "{path}");
+        }
+    }
+}

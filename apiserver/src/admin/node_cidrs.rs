@@ -1,0 +1,110 @@
+//! Sets and changes the [CIDRs in which a peer may have nodes](crate::peers::node_cidrs).
+
+use std::collections::BTreeMap;
+
+use landbridge_api::admin::{ChangeNodeCidrsRequest, ChangeNodeCidrsResponse};
+use landbridge_kvstore_schema::{IpPrefix, LandbridgeRecord, Node, ObjectName, Peer};
+use tracing::info;
+
+use super::AdminContext;
+use super::error::AdminError;
+use super::status::collect::reports;
+use crate::objects::addresses::comma_separated;
+use crate::peers::compatibility::ClusterDescription;
+use crate::peers::node_cidrs::{
+    MAX_INVITED_CIDRS, allows, default_cidr, is_private, merged, needed_addresses,
+};
+
+/// Who vouches for the description of a new peer.
+#[derive(Clone, Copy)]
+pub(super) enum Trust<'a> {
+    /// An administrator of this cluster, who sees it.
+    Administrator,
+    /// Nobody: the peer has an invite, perhaps with node CIDRs.
+    Invite(&'a [IpPrefix]),
+}
+
+impl Trust<'_> {
+    /// Returns the node CIDRs of a new peer. An invited cluster must not get the traffic to the internet.
+    pub(super) fn node_cidrs(self, peer: &ClusterDescription) -> Result<Vec<IpPrefix>, AdminError> {
+        let Self::Invite(of_invite) = self else { return Ok(peer.node_cidrs.clone()) };
+        let name = peer.name.clone();
+        if let Some(cidr) = peer.addresses.pod_cidrs.iter().find(|cidr| !is_private(cidr)) {
+            return Err(AdminError::PublicPods { name, cidr: *cidr });
+        }
+        if !of_invite.is_empty() {
+            return Ok(of_invite.to_vec());
+        }
+        if peer.node_cidrs.len() > MAX_INVITED_CIDRS || !peer.node_cidrs.iter().all(is_private) {
+            let cidrs = comma_separated(peer.node_cidrs.iter().take(MAX_INVITED_CIDRS));
+            return Err(AdminError::InvitedNodes { name, cidrs });
+        }
+        Ok(peer.node_cidrs.clone())
+    }
+}
+
+/// Parses the CIDRs of a request.
+pub(super) fn parse(cidrs: &[String]) -> Result<Vec<IpPrefix>, AdminError> {
+    Ok(cidrs.iter().map(|cidr| cidr.parse()).collect::<Result<_, _>>()?)
+}
+
+impl AdminContext {
+    /// Returns the subnets of this cluster's nodes.
+    pub(super) async fn own_node_cidrs(
+        &self,
+        nodes: &BTreeMap<ObjectName, Node>,
+    ) -> Result<Vec<IpPrefix>, AdminError> {
+        let reports = reports(&self.store, &mut Vec::new()).await?;
+        Ok(merged(nodes.iter().flat_map(|(name, node)| {
+            let subnets = reports.get(name).map_or(&[][..], |report| &report.subnets);
+            needed_addresses(node).into_iter().map(move |address| default_cidr(address, subnets))
+        })))
+    }
+
+    pub(super) async fn change_node_cidrs(
+        &self,
+        request: &ChangeNodeCidrsRequest,
+    ) -> Result<ChangeNodeCidrsResponse, AdminError> {
+        let name = self.parse_peer(&request.peer)?;
+        let (added, removed) = (parse(&request.add)?, parse(&request.remove)?);
+        let _lock = self.connect_lock.lock().await;
+        let key = Peer::key(&name).to_string();
+        let Some(stored) = self.store.get(&key).await? else { return Err(AdminError::NoPeer { name }) };
+        let peer = Peer::decode(&key, &stored.value)?;
+        let nodes = self.copied_nodes(&name, &peer).await?;
+        let derived = || nodes.iter().chain(&peer.node_addresses).map(|node| default_cidr(*node, &[]));
+        let before = peer.node_cidrs.clone().unwrap_or_else(|| merged(derived()));
+        if let Some(cidr) = removed.iter().find(|cidr| !before.contains(cidr)) {
+            return Err(AdminError::NoNodeCidr { name, cidr: *cidr, cidrs: comma_separated(before) });
+        }
+        let after = merged(before.iter().copied().filter(|cidr| !removed.contains(cidr)).chain(added));
+        let refused_nodes: Vec<_> =
+            nodes.iter().filter(|node| !allows(&after, **node)).map(ToString::to_string).collect();
+        let cidrs = if refused_nodes.is_empty() || request.force { after } else { before };
+        let node_cidrs = cidrs.iter().map(ToString::to_string).collect();
+        if peer.node_cidrs.as_ref() != Some(&cidrs) {
+            let changed = Peer { node_cidrs: Some(cidrs), ..peer };
+            if !self.store.replace(&key, changed.encode(), stored.mod_revision).await? {
+                return Err(AdminError::Changed { name });
+            }
+            info!(cluster = %name, ?node_cidrs, "set the node CIDRs of a peer");
+        }
+        Ok(ChangeNodeCidrsResponse { node_cidrs, refused_nodes })
+    }
+
+    /// Gives the peers of an older version the CIDRs of the nodes that they have now.
+    pub(super) async fn derive_node_cidrs(&self) -> Result<(), AdminError> {
+        let Some(peers) = self.records.peers.borrow().clone() else { return Ok(()) };
+        for (name, peer) in peers.records.iter().filter(|(_, peer)| peer.node_cidrs.is_none()) {
+            // A rebuilt store has no copies at first.
+            if !self.copied_nodes(name, peer).await?.is_empty() {
+                self.change_node_cidrs(&ChangeNodeCidrsRequest {
+                    peer: name.to_string(),
+                    ..Default::default()
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+}

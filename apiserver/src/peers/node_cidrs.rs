@@ -1,0 +1,114 @@
+//! The CIDRs in which a peer may have nodes. Pure.
+//!
+//! A peer gets the traffic to the addresses of its nodes, and may send from them. A kubelet writes these addresses itself. So
+//! they are fixed when clusters are connected, as pod CIDRs are, and only an administrator of this cluster widens them.
+//!
+//! | address of a node | default CIDR |
+//! |---|---|
+//! | private, with a subnet that its agent reports | that subnet, at most /16 or /48 |
+//! | public, with such a subnet | that subnet, at most /24 or /48 |
+//! | private IPv4, or IPv6, without one | /24 or /64 |
+//! | public IPv4 without one | the address alone: its neighbours belong to strangers |
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::LazyLock;
+
+use landbridge_kvstore_schema::{AddressType, IpPrefix, Node};
+
+use super::admission::underlay_addresses;
+use crate::objects::addresses::contains;
+
+/// Maximum number of CIDRs that an invited cluster chooses for itself.
+pub const MAX_INVITED_CIDRS: usize = 64;
+
+/// RFC 1918, 6598, 2544 and 4193.
+static PRIVATE: LazyLock<[IpPrefix; 6]> = LazyLock::new(|| {
+    ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "198.18.0.0/15", "fc00::/7"]
+        .map(|text| text.parse().expect("these are ranges"))
+});
+
+/// Whether all addresses of `cidr` are for private networks.
+pub fn is_private(cidr: &IpPrefix) -> bool {
+    PRIVATE.iter().any(|private| contains(private, cidr))
+}
+
+/// The length of the widest CIDR that a cluster gets for a node without an administrator's choice.
+pub fn min_len(address: IpAddr) -> u8 {
+    match address {
+        IpAddr::V4(_) if is_private(&IpPrefix::host(address)) => 16,
+        IpAddr::V4(_) => 24,
+        IpAddr::V6(_) => 48,
+    }
+}
+
+/// Returns the default CIDR for the address of a node. `subnets` are the networks of that node, if they are known.
+pub fn default_cidr(address: IpAddr, subnets: &[IpPrefix]) -> IpPrefix {
+    let host = IpPrefix::host(address);
+    let subnet = subnets.iter().find(|subnet| subnet.contains(address) && **subnet != host);
+    let len = match (subnet, address) {
+        (Some(subnet), _) => subnet.len().max(min_len(address)),
+        (None, IpAddr::V4(_)) if is_private(&host) => 24,
+        (None, IpAddr::V4(_)) => 32,
+        (None, IpAddr::V6(_)) => 64,
+    };
+    IpPrefix::containing(address, len).unwrap_or(host)
+}
+
+/// Returns the addresses that other nodes send to: the internal ones. A node without any is reached at the others.
+pub fn needed_addresses(node: &Node) -> Vec<IpAddr> {
+    let internal = node.addresses.iter().filter(|address| address.address_type == AddressType::InternalIp);
+    let internal: Vec<_> = internal.map(|address| address.ip).collect();
+    if internal.is_empty() { underlay_addresses(node).collect() } else { internal }
+}
+
+/// Sorts CIDRs, and leaves out those that another one contains.
+pub fn merged(cidrs: impl IntoIterator<Item = IpPrefix>) -> Vec<IpPrefix> {
+    let mut cidrs = Vec::from_iter(BTreeSet::from_iter(cidrs));
+    cidrs.dedup_by(|later, earlier| contains(earlier, later));
+    cidrs
+}
+
+/// Whether one of `cidrs` has `address`.
+pub fn allows(cidrs: &[IpPrefix], address: IpAddr) -> bool {
+    cidrs.iter().any(|cidr| cidr.contains(address))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::objects::addresses::comma_separated;
+
+    #[test]
+    fn a_node_gets_its_subnet_within_limits() {
+        for (address, subnet, expected) in [
+            ("10.0.17.5", "10.0.16.0/20", "10.0.16.0/20"),
+            ("10.0.17.5", "10.0.0.0/8", "10.0.0.0/16"),
+            // Google's machines have such a netmask.
+            ("10.0.17.5", "10.0.17.5/32", "10.0.17.0/24"),
+            ("10.0.17.5", "192.168.0.0/16", "10.0.17.0/24"),
+            ("203.0.113.9", "203.0.113.8/29", "203.0.113.8/29"),
+            ("203.0.113.9", "0.0.0.0/0", "203.0.113.0/24"),
+            ("203.0.113.9", "10.0.0.0/8", "203.0.113.9/32"),
+            ("2001:db8:1:2::9", "2001:db8::/32", "2001:db8:1::/48"),
+            ("2001:db8:1:2::9", "10.0.0.0/8", "2001:db8:1:2::/64"),
+        ] {
+            let cidr = default_cidr(address.parse().unwrap(), &[subnet.parse().unwrap()]);
+            assert_eq!(cidr.to_string(), expected, "{address} in {subnet}");
+        }
+    }
+
+    #[test]
+    fn a_cidr_inside_of_another_one_is_left_out() {
+        let cidrs = ["fd00::/64", "10.0.1.0/24", "10.1.0.0/24", "10.0.0.0/24", "10.0.0.0/16", "10.1.0.0/24"];
+        let merged = merged(cidrs.map(|cidr| cidr.parse().unwrap()));
+        assert_eq!(comma_separated(merged), "10.0.0.0/16, 10.1.0.0/24, fd00::/64");
+    }
+
+    #[test]
+    fn a_cidr_with_any_public_address_is_not_private() {
+        let private = |cidr: &str| is_private(&cidr.parse().unwrap());
+        assert!(!["8.8.8.0/24", "0.0.0.0/0", "10.0.0.0/7", "2001:db8::/32", "::/0"].into_iter().any(private));
+        assert!(["10.0.0.0/8", "172.31.0.0/16", "100.64.0.0/10", "fd10:1::/32"].into_iter().all(private));
+    }
+}

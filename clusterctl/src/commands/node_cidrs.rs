@@ -1,0 +1,82 @@
+//! `clusterctl node-cidrs`: changes where a peer may have nodes.
+
+use std::process::ExitCode;
+
+use clap::{ArgGroup, Args};
+use landbridge_api::admin::{ChangeNodeCidrsRequest, ChangeNodeCidrsResponse};
+use landbridge_kvstore_schema::IpPrefix;
+use landbridge_output::{Mark, eprintln, escaped, print_line};
+
+use crate::client::admin::Cluster;
+use crate::client::contexts::Contexts;
+use crate::terminal::completion::clusters;
+use crate::{REFUSED, runtime};
+
+/// Change the CIDRs in which a connected cluster may have nodes
+///
+/// A peer gets the traffic to the addresses of its nodes. So `clusterctl connect` fixes their subnets, and a cluster refuses other
+/// addresses. `clusterctl peers -o wide` shows the CIDRs.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES, group = ArgGroup::new("change").required(true).multiple(true))]
+pub(crate) struct NodeCidrs {
+    /// Your cluster: a context of the kubeconfig, a name in the configuration, or the address of an admin API
+    #[arg(add = clusters())]
+    cluster: String,
+    /// Name of the connected cluster
+    #[arg(add = clusters())]
+    peer: String,
+    /// Allow nodes in these CIDRs
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', group = "change")]
+    add: Vec<IpPrefix>,
+    /// No longer allow nodes in these CIDRs
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', group = "change")]
+    remove: Vec<IpPrefix>,
+    /// Also remove a CIDR that has nodes. Their pods become unreachable
+    #[arg(long, requires = "remove")]
+    force: bool,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # Cluster b gets a node pool in another subnet
+  clusterctl node-cidrs a b --add 10.20.64.0/20";
+
+impl NodeCidrs {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let context = self.contexts.find(&self.cluster)?;
+        let [add, remove] =
+            [self.add, self.remove].map(|cidrs| cidrs.iter().map(ToString::to_string).collect());
+        let (peer, force) = (escaped(&self.peer), self.force);
+        let request = ChangeNodeCidrsRequest { peer: self.peer, add, remove, force };
+        runtime()?.block_on(async {
+            let mut cluster = Cluster::open(context).await?;
+            let changed = cluster.api.change_node_cidrs(request).await;
+            let ChangeNodeCidrsResponse { node_cidrs, refused_nodes } =
+                changed.map_err(|status| cluster.error(&status))?.into_inner();
+            let nodes = listed(&refused_nodes);
+            if !refused_nodes.is_empty() && !force {
+                eprintln!(
+                    "{} nothing changed: {peer} has nodes at {nodes}; --force cuts them off",
+                    Mark::Bad
+                );
+                return Ok(ExitCode::from(REFUSED));
+            }
+            print_line(format_args!(
+                "{} cluster {cluster} accepts nodes of {peer} in {}",
+                Mark::Good,
+                listed(&node_cidrs)
+            ))?;
+            if !refused_nodes.is_empty() {
+                print_line(format_args!("  it refuses those at {nodes}"))?;
+            }
+            Ok(ExitCode::SUCCESS)
+        })
+    }
+}
+
+/// Joins CIDRs or addresses that a cluster has sent.
+pub(crate) fn listed(cidrs: &[String]) -> String {
+    if cidrs.is_empty() { "no CIDR".to_owned() } else { escaped(&cidrs.join(", ")) }
+}
