@@ -87,13 +87,6 @@ pub(crate) fn cidr_key(prefix: IpPrefix) -> CidrKey {
     CidrKey { prefix_len, address: prefix.network().into() }
 }
 
-/// Converts a key of the `CIDRS` map to a CIDR; `None` if the prefix length is invalid.
-pub(crate) fn prefix_of(key: CidrKey) -> Option<IpPrefix> {
-    let address = IpAddr::from(key.address);
-    let bits = if address.is_ipv4() { key.prefix_len.checked_sub(IPV4_PREFIX_BITS)? } else { key.prefix_len };
-    IpPrefix::new(address, u8::try_from(bits).ok()?).ok()
-}
-
 /// Shortens the prefix of `key` to `len` bits.
 pub(crate) fn shortened(key: CidrKey, len: u32) -> CidrKey {
     let mask = u128::MAX.checked_shl(u128::BITS.saturating_sub(len)).unwrap_or_default();

@@ -1,32 +1,28 @@
 //! The contents of a node's BPF maps, and the order of writes from one state to another.
 //!
 //! ```text
-//! upserts    nodes ─► cidrs, ip_blocks ─► ipcache ─► policy ─► endpoints ─► sources ─► services
-//! deletions  services ─► sources ─► endpoints ─► policy ─► ipcache ─► cidrs, ip_blocks ─► nodes
+//! upserts    nodes ─► cidrs, routers ─► ipcache ─► policy, ip_blocks ─► endpoints ─► sources ─► services
+//! deletions  services ─► sources ─► endpoints ─► policy, ip_blocks ─► ipcache ─► cidrs, routers ─► nodes
 //! ```
 //!
 //! - The target of an entry is written before the entry, and deleted after it.
 //! - Upserts come first, so that an address that stays in the maps always has an entry.
 //! - A rule set is complete before an endpoint refers to it. The old rule set is deleted later.
 //! - An identity counts as [known](PolicyKey::known) only while endpoints have the rules for it.
-//! - Verdicts do not change when a CIDR gets or loses its identity, see `transition_rules`.
 
 pub(crate) mod limits;
-pub(crate) mod transition_rules;
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_bpf_maps::{
-    Address, Backend, CidrKey, Endpoint, IpcacheEntry, KeyForms, NodeEntry, NodeNumber, PolicyEntry,
-    PolicyKey, PolicySet, ServiceKey, ServiceSettings, SourceKey, identity,
+    Address, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, IpcacheEntry, KeyForms, NodeEntry, NodeNumber,
+    PolicyEntry, PolicyKey, PolicySet, ServiceKey, ServiceSettings, SourceKey, identity,
 };
 
 use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
 use landbridge_kvstore_schema::Protocol;
 
 use crate::MapLimits;
-use crate::maps::transition_rules::transition_rules;
 
 /// Contents of a node's BPF maps, either desired or read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,8 +30,10 @@ pub struct MapContents {
     pub ipcache: BTreeMap<Address, IpcacheEntry>,
     /// For addresses that are not in `ipcache`.
     pub cidrs: BTreeMap<CidrKey, IpcacheEntry>,
-    /// Identities of all CIDRs in policies, for rules that apply to pods and nodes by address.
-    pub ip_blocks: BTreeMap<CidrKey, IpcacheEntry>,
+    /// CIDRs of all rule sets.
+    pub ip_blocks: BTreeMap<BlockKey, BlockEntry>,
+    /// Router addresses that count as the address of their node in `ip_blocks`.
+    pub routers: BTreeMap<Address, Address>,
     /// Other nodes, without free entries of the array.
     pub nodes: BTreeMap<NodeNumber, NodeEntry>,
     /// Pods of this node.
@@ -62,8 +60,10 @@ pub enum MapWrite {
     ClearNode(NodeNumber),
     UpsertCidr(CidrKey, IpcacheEntry),
     DeleteCidr(CidrKey),
-    UpsertIpBlock(CidrKey, IpcacheEntry),
-    DeleteIpBlock(CidrKey),
+    UpsertIpBlock(BlockKey, BlockEntry),
+    DeleteIpBlock(BlockKey),
+    UpsertRouter(Address, Address),
+    DeleteRouter(Address),
     UpsertIpcache(Address, IpcacheEntry),
     DeleteIpcache(Address),
     UpsertPolicy(PolicyKey, PolicyEntry),
@@ -88,39 +88,35 @@ impl MapContents {
         let mut writes = Vec::new();
         writes
             .extend(changed(&self.nodes, &actual.nodes).map(|(key, value)| MapWrite::SetNode(*key, *value)));
-        let for_new_cidrs = actual.rules_without(&actual.policy_sets(), self);
-        writes.extend(policy_upserts(&for_new_cidrs, &actual.policy));
         writes.extend(
             changed(&self.cidrs, &actual.cidrs).map(|(key, value)| MapWrite::UpsertCidr(*key, *value)),
         );
         writes.extend(
-            changed(&self.ip_blocks, &actual.ip_blocks)
-                .map(|(key, value)| MapWrite::UpsertIpBlock(*key, *value)),
+            changed(&self.routers, &actual.routers).map(|(key, value)| MapWrite::UpsertRouter(*key, *value)),
         );
         writes.extend(
             changed(&self.ipcache, &actual.ipcache).map(|(key, value)| MapWrite::UpsertIpcache(*key, *value)),
         );
         let used = self.policy_sets();
-        let for_old_cidrs = self.rules_without(&used, actual);
-        let (present, wanted) = (with(&actual.policy, &for_new_cidrs), with(&self.policy, &for_old_cidrs));
-        let (wrong, unused): (Vec<&PolicyKey>, Vec<&PolicyKey>) = stale(&wanted, &present)
+        let (wrong, unused): (Vec<&PolicyKey>, Vec<&PolicyKey>) = stale(&self.policy, &actual.policy)
             .partition(|key| used.contains(&key.set) || key.set == PolicySet::NOT_ENFORCED);
-        let is_rule = |write: &MapWrite| !matches!(write, MapWrite::UpsertPolicy(key, _) if key.set == PolicySet::NOT_ENFORCED);
-        let (rules, known): (Vec<_>, Vec<_>) = policy_upserts(&wanted, &present).partition(is_rule);
-        writes.extend(rules);
-        // Endpoints may still use the old set, so that its transition rules are deleted after the endpoints
-        // have changed. But if another endpoint starts to use the set, they are deleted before: to deny
-        // packets for a moment is safe, to allow them is not.
-        let new_users = self.sets_with_new_users(actual);
-        let (delete_later, delete_now): (Vec<&PolicyKey>, Vec<&PolicyKey>) = wrong
-            .into_iter()
-            .partition(|key| for_new_cidrs.contains_key(key) && !new_users.contains(&key.set));
-        writes.extend(delete_now.into_iter().map(|key| MapWrite::DeletePolicy(*key)));
+        let (wrong_blocks, unused_blocks): (Vec<&BlockKey>, Vec<&BlockKey>) =
+            stale(&self.ip_blocks, &actual.ip_blocks).partition(|key| used.contains(&key.set));
+        let (known, rules): (Vec<_>, Vec<_>) =
+            changed(&self.policy, &actual.policy).partition(|(key, _)| key.set == PolicySet::NOT_ENFORCED);
+        let upsert_policy = |(key, value): (&PolicyKey, &PolicyEntry)| MapWrite::UpsertPolicy(*key, *value);
+        writes.extend(rules.into_iter().map(upsert_policy));
+        writes.extend(
+            changed(&self.ip_blocks, &actual.ip_blocks)
+                .map(|(key, value)| MapWrite::UpsertIpBlock(*key, *value)),
+        );
+        writes.extend(wrong.into_iter().map(|key| MapWrite::DeletePolicy(*key)));
+        writes.extend(wrong_blocks.into_iter().map(|key| MapWrite::DeleteIpBlock(*key)));
         writes.extend(
             changed(&self.endpoints, &actual.endpoints)
                 .map(|(key, value)| MapWrite::UpsertEndpoint(*key, *value)),
         );
-        writes.extend(delete_later.into_iter().map(|key| MapWrite::DeletePolicy(*key)).chain(known));
+        writes.extend(known.into_iter().map(upsert_policy));
         writes.extend(self.sources.difference(&actual.sources).map(|key| MapWrite::InsertSource(*key)));
         writes.extend(
             changed(&self.services, &actual.services)
@@ -132,10 +128,10 @@ impl MapContents {
             writes
                 .extend(stale(&self.endpoints, &actual.endpoints).map(|key| MapWrite::DeleteEndpoint(*key)));
             writes.extend(unused.into_iter().map(|key| MapWrite::DeletePolicy(*key)));
+            writes.extend(unused_blocks.into_iter().map(|key| MapWrite::DeleteIpBlock(*key)));
             writes.extend(stale(&self.ipcache, &actual.ipcache).map(|key| MapWrite::DeleteIpcache(*key)));
             writes.extend(stale(&self.cidrs, &actual.cidrs).map(|key| MapWrite::DeleteCidr(*key)));
-            writes.extend(stale(&self.ip_blocks, &actual.ip_blocks).map(|key| MapWrite::DeleteIpBlock(*key)));
-            writes.extend(stale(&self.policy, &for_old_cidrs).map(|key| MapWrite::DeletePolicy(*key)));
+            writes.extend(stale(&self.routers, &actual.routers).map(|key| MapWrite::DeleteRouter(*key)));
             writes.extend(stale(&self.nodes, &actual.nodes).map(|key| MapWrite::ClearNode(*key)));
         }
         writes
@@ -149,24 +145,14 @@ impl MapContents {
     pub fn writes_within(&self, actual: &Self, deletions: bool, limits: &MapLimits) -> Vec<MapWrite> {
         let writes = self.writes(actual, deletions);
         let new_rules = writes.iter().filter(|write| matches!(write, MapWrite::UpsertPolicy(..))).count();
-        let together = |desired: &BTreeMap<CidrKey, _>, actual: &BTreeMap<CidrKey, _>| {
-            actual.len() + desired.keys().filter(|key| !actual.contains_key(key)).count()
-        };
         if actual.policy.len() + new_rules <= limits.policy
             && together(&self.cidrs, &actual.cidrs) <= limits.cidrs
             && together(&self.ip_blocks, &actual.ip_blocks) <= limits.cidrs
         {
             return writes;
         }
-        let mut blocked = self.with_blocked_endpoints(actual, deletions);
+        let blocked = self.with_blocked_endpoints(actual, deletions);
         let mut writes = blocked.writes(actual, true);
-        // Without their endpoints, new and removed CIDRs need no transition rules.
-        let Self { endpoints, policy, .. } = blocked.clone();
-        let changes = Self { endpoints, policy, ..self.clone() }.writes(&blocked, deletions);
-        for write in &changes {
-            blocked.apply(write);
-        }
-        writes.extend(changes);
         writes.extend(self.writes(&blocked, deletions));
         writes
     }
@@ -186,10 +172,10 @@ impl MapContents {
         }
         let (staying, desired) = (blocked.policy_sets(), self.policy_sets());
         blocked.policy.retain(|key, _| staying.contains(&key.set) || desired.contains(&key.set));
+        blocked.ip_blocks.retain(|key, _| staying.contains(&key.set) || desired.contains(&key.set));
         if deletions {
             let is_of_policy = |entry: &IpcacheEntry| entry.identity >= identity::FIRST_LOCAL;
             blocked.cidrs.retain(|key, entry| !is_of_policy(entry) || self.cidrs.contains_key(key));
-            blocked.ip_blocks.retain(|key, _| self.ip_blocks.contains_key(key));
         }
         blocked
     }
@@ -203,6 +189,8 @@ impl MapContents {
             MapWrite::DeleteCidr(key) => drop(self.cidrs.remove(key)),
             MapWrite::UpsertIpBlock(key, value) => drop(self.ip_blocks.insert(*key, *value)),
             MapWrite::DeleteIpBlock(key) => drop(self.ip_blocks.remove(key)),
+            MapWrite::UpsertRouter(key, value) => drop(self.routers.insert(*key, *value)),
+            MapWrite::DeleteRouter(key) => drop(self.routers.remove(key)),
             MapWrite::UpsertIpcache(key, value) => drop(self.ipcache.insert(*key, *value)),
             MapWrite::DeleteIpcache(key) => drop(self.ipcache.remove(key)),
             MapWrite::UpsertPolicy(key, value) => drop(self.policy.insert(*key, *value)),
@@ -216,48 +204,15 @@ impl MapContents {
         }
     }
 
-    /// Transition rules for the CIDRs of `other` that are missing here.
-    fn rules_without(&self, sets: &BTreeSet<PolicySet>, other: &Self) -> BTreeMap<PolicyKey, PolicyEntry> {
-        let rules = |outside, here, there| transition_rules(outside, &self.policy, sets, here, there);
-        let mut found = rules(identity::WORLD, &self.cidrs, &other.cidrs);
-        found.extend(rules(identity::UNKNOWN, &self.ip_blocks, &other.ip_blocks));
-        found
-    }
-
-    /// The rule sets that an endpoint uses now, but did not use in `actual`.
-    fn sets_with_new_users(&self, actual: &Self) -> BTreeSet<PolicySet> {
-        let before =
-            |address| actual.endpoints.get(address).map(|endpoint| [endpoint.ingress, endpoint.egress]);
-        let new = changed(&self.endpoints, &actual.endpoints).flat_map(|(address, endpoint)| {
-            let before = before(address).unwrap_or_default();
-            [endpoint.ingress, endpoint.egress].into_iter().filter(move |set| !before.contains(set))
-        });
-        new.collect()
-    }
-
     /// The rule sets that endpoints use.
     fn policy_sets(&self) -> BTreeSet<PolicySet> {
         self.endpoints.values().flat_map(|endpoint| [endpoint.ingress, endpoint.egress]).collect()
     }
 }
 
-/// Merges policy rules and transition rules.
-fn with<'a>(
-    policy: &'a BTreeMap<PolicyKey, PolicyEntry>,
-    transition_rules: &BTreeMap<PolicyKey, PolicyEntry>,
-) -> Cow<'a, BTreeMap<PolicyKey, PolicyEntry>> {
-    let mut both = Cow::Borrowed(policy);
-    if !transition_rules.is_empty() {
-        both.to_mut().extend(transition_rules);
-    }
-    both
-}
-
-fn policy_upserts<'a>(
-    desired: &'a BTreeMap<PolicyKey, PolicyEntry>,
-    actual: &'a BTreeMap<PolicyKey, PolicyEntry>,
-) -> impl Iterator<Item = MapWrite> {
-    changed(desired, actual).map(|(key, value)| MapWrite::UpsertPolicy(*key, *value))
+/// Number of keys that are in one of the maps.
+fn together<K: Ord, V>(desired: &BTreeMap<K, V>, actual: &BTreeMap<K, V>) -> usize {
+    actual.len() + stale(actual, desired).count()
 }
 
 /// The entries of `desired` that are missing or different in `actual`.

@@ -109,7 +109,7 @@ struct Peer {
 impl Mesh {
     /// Creates a mesh without records.
     ///
-    /// Nodes and CIDRs in the `actual` maps keep their numbers, so that a restart of the agent changes
+    /// Nodes in the `actual` maps keep their numbers, so that a restart of the agent changes
     /// nothing.
     pub fn new(local: LocalNode, actual: &MapContents) -> Self {
         Self {
@@ -124,7 +124,7 @@ impl Mesh {
             block_users: BlockUsers::default(),
             pods: BTreeMap::new(),
             services: BTreeMap::new(),
-            policies: Policies::new(actual),
+            policies: Policies::default(),
             service_cidrs: Vec::new(),
             node_addresses: BTreeSet::new(),
             store: BTreeSet::new(),

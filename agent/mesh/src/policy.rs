@@ -3,7 +3,7 @@
 //! ```text
 //! subject ───────────► identities of this node's pods ─────────┐
 //! rules ─┬─ selectors ─► all identities with matching labels ──┼─► rule set per identity and direction
-//!        └─ CIDRs ─────► CIDR identities (`cidr_identities`) ──┘
+//!        └─ CIDRs ─────► numbers for CIDRs (`address_rules`) ──┘
 //! ```
 //!
 //! - Without a policy for a direction, everything is allowed there. Otherwise only what a rule allows, and no
@@ -15,14 +15,15 @@
 //!   reach it.
 //! - Selectors match labels of pods. Nodes and the world have no labels: rules select them by entity, and the
 //!   world also by CIDR.
-//! - A CIDR in a Kubernetes policy also selects pods and nodes. Pods with the same identity can be inside and outside of
-//!   the CIDR. So the programs look up a second identity for the address itself, in `IP_BLOCKS`.
+//! - A rule set has its own CIDRs in `IP_BLOCKS`, so that the policies of other pods do not change it. A CIDR in a Kubernetes
+//!   policy also selects pods and nodes.
 //! - A rule that denies pods by labels also denies those whose identity is unknown, in the clusters that it may select. The map
 //!   then lists the known identities of these clusters.
 //! - Ports by name are resolved for each pod (`named_ports`).
 //! - Selectors may use labels that identities leave out: pods with different ones have their own rule sets, and rules name such
 //!   peers by address (`peer_addresses`).
 
+mod address_rules;
 pub(crate) mod cidr_identities;
 mod explanation;
 mod name;
@@ -49,7 +50,7 @@ use landbridge_kvstore_schema::{
 
 use crate::nodes::topology::Topology;
 use crate::records::{IpOwner, Records, own_record};
-use crate::{FullMap, LocalNode, MapContents, MapLimits, Problem};
+use crate::{FullMap, LocalNode, MapLimits, Problem};
 
 pub use explanation::{PolicyExplanation, PolicyLookup, PolicyMatch};
 pub use name::PolicyName;
@@ -61,7 +62,7 @@ pub(crate) use subject::NAMESPACE_LABEL;
 use cidr_identities::CidrIdentities;
 use explanation::ActivePolicies;
 use named_ports::Receivers;
-pub(crate) use rule_sets::hash;
+pub(crate) use rule_sets::{RuleMaps, hash};
 use rule_sets::{RuleSet, RuleSets};
 use selector_cache::SelectorCache;
 
@@ -136,8 +137,6 @@ pub(crate) struct PolicyContext<'a> {
     pub(crate) backends: BTreeMap<&'a NamespacedName, BTreeSet<IpAddr>>,
     /// Whether pods of this node have IPv4 and IPv6 addresses.
     pub(crate) pod_families: [bool; 2],
-    /// Whether all records are known. If not, unused CIDR identities stay.
-    pub(crate) is_complete: bool,
     pub(crate) limits: MapLimits,
 }
 
@@ -161,11 +160,6 @@ pub(crate) struct EndpointRules {
 }
 
 impl Policies {
-    /// No policies. CIDRs keep the identities that they have in the maps.
-    pub(crate) fn new(actual: &MapContents) -> Self {
-        Self { cidr_identities: CidrIdentities::new(&actual.ip_blocks), ..Self::default() }
-    }
-
     /// Returns what the rules of a pod depend on, as of the last [`Policies::rule_sets_of`].
     pub(crate) fn subject(&self, pod: &NamespacedName) -> Option<&Subject> {
         self.subjects.get(pod)
@@ -263,14 +257,14 @@ impl Policies {
         (self.selectors, self.selectors_by_address, self.receivers) = Default::default();
     }
 
-    /// Returns the rule sets of the pods of this node, and the contents of the `POLICY` map.
+    /// Returns the rule sets of the pods of this node, and their entries in the maps.
     ///
     /// A pod with unknown labels gets empty rule sets, which allow nothing.
     pub(crate) fn rule_sets_of(
         &mut self,
         pods: &BTreeMap<NamespacedName, LocalPod>,
         context: &PolicyContext<'_>,
-    ) -> (BTreeMap<Subject, EndpointRules>, BTreeMap<PolicyKey, PolicyEntry>) {
+    ) -> (BTreeMap<Subject, EndpointRules>, RuleMaps) {
         self.peer_problems.clear();
         for (name, policy) in &self.by_address {
             let (resolved, problem) =
@@ -298,21 +292,12 @@ impl Policies {
         let has_other_receivers = self.receivers.update(applying.iter().map(|(_, policy)| *policy), context);
         let has_other_families =
             std::mem::replace(&mut self.pod_families, context.pod_families) != context.pod_families;
-        let cidrs = applying.into_iter().map(|(name, policy)| {
-            let (addresses, problem) = context.receiver_addresses(name, policy, &self.receivers);
-            self.peer_problems.extend(problem);
-            (name, cidr_identities::ranges(policy).chain(addresses).collect::<BTreeSet<_>>())
-        });
-        let mut cidrs: Vec<_> = cidrs.collect();
-        let without_room = cidr_identities::without_room(&cidrs, context.limits.policy_cidrs());
-        let map = FullMap { name: "cidrs", size: context.limits.cidrs };
-        self.without_room = without_room.into_iter().map(|name| (name, map)).collect();
-        cidrs.retain(|(name, _)| !self.without_room.contains_key(*name));
-        let wanted = cidrs.into_iter().flat_map(|(_, cidrs)| cidrs).collect();
-        if self.cidr_identities.assign(wanted, !context.is_complete)
-            || has_other_receivers
-            || has_other_families
-        {
+        let problems = applying
+            .iter()
+            .filter_map(|(name, policy)| context.receiver_problem(name, policy, &self.receivers));
+        self.peer_problems.extend(problems);
+        self.without_room.clear();
+        if has_other_receivers || has_other_families {
             self.resolved.clear();
         }
         self.active = subjects
@@ -320,16 +305,9 @@ impl Policies {
             .filter(|(_, labels)| labels.is_some())
             .map(|(subject, _)| (subject.clone(), self.selecting(subject, context)))
             .collect();
-        let limit = context.limits.policy;
-        let mut merged: BTreeMap<_, _> = subjects
-            .keys()
-            .map(|subject| (subject.clone(), merge(self.active.get(subject), limit)))
-            .collect();
-        for subject in without_room_of(&merged, limit) {
-            let rules = self.block(&subject, limit);
-            merged.insert(subject, rules);
-        }
+        let merged = self.merge_within_limits(subjects.keys(), context);
         let used = merged.values().flat_map(ResolvedPolicy::rule_sets);
+        self.cidr_identities = CidrIdentities::new(used.clone().flat_map(RuleSet::cidrs).collect());
         self.rule_sets.assign(used.cloned());
 
         let number = |sets: &RuleSets, rules: &Option<RuleSet>| {
@@ -348,9 +326,57 @@ impl Policies {
             };
             (subject.clone(), endpoint_rules)
         });
-        let (by_subject, mut entries) = (by_subject.collect(), self.rule_sets.entries());
+        let (by_subject, (mut entries, blocks)) = (by_subject.collect(), self.rule_sets.entries());
         self.add_known_identities(&mut entries, context);
-        (by_subject, entries)
+        (by_subject, (entries, blocks))
+    }
+
+    /// Merges the policies of each subject, and blocks those whose rules do not fit into the maps.
+    fn merge_within_limits<'a>(
+        &mut self,
+        subjects: impl Iterator<Item = &'a Subject>,
+        context: &PolicyContext<'_>,
+    ) -> BTreeMap<Subject, ResolvedPolicy> {
+        let limits = context.limits;
+        let (policy, cidrs) = (full_policy_map(limits.policy), FullMap { name: "cidrs", size: limits.cidrs });
+        let mut merged = BTreeMap::new();
+        for subject in subjects {
+            let rules = merge(self.active.get(subject), limits.policy);
+            merged.insert(subject.clone(), rules.unwrap_or_else(|| self.block(subject, policy)));
+        }
+        for subject in self.without_room_of(&merged, |rules| rules.cidrs().len(), limits.policy_cidrs()) {
+            merged.insert(subject.clone(), self.block(&subject, cidrs));
+        }
+        // Without room for known identities, the deny rules of all namespaces would deny too much.
+        let denied = denied_clusters(
+            merged.values().flat_map(ResolvedPolicy::rule_sets).flat_map(RuleSet::keys),
+            context,
+        );
+        let known: usize = denied.iter().map(|(_, records)| records.identities().len()).sum();
+        for subject in
+            self.without_room_of(&merged, RuleSet::len, limits.policy - known.min(limits.policy / 2))
+        {
+            merged.insert(subject.clone(), self.block(&subject, policy));
+        }
+        merged
+    }
+
+    /// Returns the subjects with a rule set [without room](rule_sets::without_room).
+    fn without_room_of(
+        &self,
+        merged: &BTreeMap<Subject, ResolvedPolicy>,
+        size: impl Fn(&RuleSet) -> usize,
+        limit: usize,
+    ) -> Vec<Subject> {
+        let subjects: BTreeSet<_> =
+            self.subjects.iter().map(|(pod, subject)| (pod.namespace.as_str(), subject)).collect();
+        let rule_sets = subjects.into_iter().flat_map(|(namespace, subject)| {
+            merged[subject].rule_sets().map(move |rules| (namespace, rules))
+        });
+        let without_room = rule_sets::without_room(&rule_sets.collect::<Vec<_>>(), size, limit);
+        let is_without_room =
+            |(_, rules): &(_, &ResolvedPolicy)| rules.rule_sets().any(|rules| without_room.contains(rules));
+        merged.iter().filter(is_without_room).map(|(subject, _)| subject.clone()).collect()
     }
 
     /// Adds the keys of known identities, as far as the map has room. Rules deny the others like unknown ones.
@@ -359,18 +385,14 @@ impl Policies {
         entries: &mut BTreeMap<PolicyKey, PolicyEntry>,
         context: &PolicyContext<'_>,
     ) {
-        let peers = entries.keys().map(|key| key.peer);
-        let denied: BTreeSet<u32> = peers.filter(|peer| *peer >= identity::FIRST_UNKNOWN_POD).collect();
         self.known.clear();
-        for (cluster, records) in context.all_records() {
-            if records.id().is_some_and(|id| denied.contains(&unknown_pods_of(id))) {
-                let room = context.limits.policy.saturating_sub(entries.len());
-                let known: BTreeSet<u32> =
-                    records.identities().keys().take(room).map(|identity| identity.0).collect();
-                let entry = PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() };
-                entries.extend(known.iter().map(|identity| (PolicyKey::known(*identity), entry)));
-                self.known.insert(cluster.clone(), known);
-            }
+        for (cluster, records) in denied_clusters(entries.keys(), context) {
+            let room = context.limits.policy.saturating_sub(entries.len());
+            let known: BTreeSet<u32> =
+                records.identities().keys().take(room).map(|identity| identity.0).collect();
+            let entry = PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() };
+            entries.extend(known.iter().map(|identity| (PolicyKey::known(*identity), entry)));
+            self.known.insert(cluster.clone(), known);
         }
     }
 
@@ -414,18 +436,12 @@ impl Policies {
         let mut blocking: Vec<NamespacedName> = unreadable.cloned().collect();
         let mut resolved = ActivePolicies::new();
         for (name, policy) in names().filter_map(|name| self.records.get_key_value(name)) {
-            if self.without_room.contains_key(name) {
-                blocking.push(name.clone());
-                continue;
-            }
             let names = named_ports::ingress_names([policy].into_iter());
             let ports = subject.ports.iter().filter(|port| names.contains(port.name.as_str()));
             let ports: BTreeSet<NamedPort> = ports.cloned().collect();
             let by_ports = self.resolved.entry(name.clone()).or_default();
             let rules = by_ports.entry(ports).or_insert_with_key(|ports| {
-                context
-                    .resolve(policy, ports, &self.receivers, &self.cidr_identities, &mut self.selectors)
-                    .map(Arc::new)
+                context.resolve(policy, ports, &self.receivers, &mut self.selectors).map(Arc::new)
             });
             if let Some(rules) = rules {
                 resolved.push((name.clone(), Arc::clone(rules)));
@@ -440,12 +456,11 @@ impl Policies {
         blocking.into_iter().map(|name| (name, Arc::new(ResolvedPolicy::deny_all()))).collect()
     }
 
-    /// Blocks all traffic of pods whose rules do not fit into the map. Reports their largest policy. The map has `limit`
-    /// entries.
-    fn block(&mut self, subject: &Subject, limit: usize) -> ResolvedPolicy {
+    /// Blocks all traffic of pods whose rules do not fit into the map. Reports their largest policy.
+    fn block(&mut self, subject: &Subject, map: FullMap) -> ResolvedPolicy {
         let policies = self.active.remove(subject).unwrap_or_default();
         if let Some((name, _)) = policies.into_iter().max_by_key(|(_, rules)| rules.len()) {
-            self.without_room.insert(name.clone(), full_policy_map(limit));
+            self.without_room.insert(name.clone(), map);
             self.active.insert(subject.clone(), vec![(name, Arc::new(ResolvedPolicy::deny_all()))]);
         }
         ResolvedPolicy::deny_all()
@@ -482,13 +497,15 @@ const fn full_policy_map(size: usize) -> FullMap {
     FullMap { name: "policy", size }
 }
 
-/// Returns the subjects with the largest rule sets, if all together have more than `limit` rules.
-fn without_room_of(merged: &BTreeMap<Subject, ResolvedPolicy>, limit: usize) -> Vec<Subject> {
-    let without_room = rule_sets::without_room(merged.values().flat_map(ResolvedPolicy::rule_sets), limit);
-    let is_without_room = |(_, rules): &(_, &ResolvedPolicy)| {
-        !without_room.is_empty() && rules.rule_sets().any(|rules| without_room.contains(rules))
-    };
-    merged.iter().filter(is_without_room).map(|(subject, _)| subject.clone()).collect()
+/// The clusters whose unknown pods one of these rules denies.
+fn denied_clusters<'a, 'k>(
+    rules: impl Iterator<Item = &'k PolicyKey>,
+    context: &PolicyContext<'a>,
+) -> Vec<(&'a ClusterName, &'a Records)> {
+    let denied: BTreeSet<u32> =
+        rules.map(|key| key.peer).filter(|peer| *peer >= identity::FIRST_UNKNOWN_POD).collect();
+    let is_denied = |records: &Records| records.id().is_some_and(|id| denied.contains(&unknown_pods_of(id)));
+    context.all_records().filter(|(_, records)| is_denied(records)).collect()
 }
 
 impl ResolvedPolicy {
@@ -496,9 +513,9 @@ impl ResolvedPolicy {
         self.ingress.iter().chain(&self.egress)
     }
 
-    /// Number of rules in both directions.
+    /// Number of rules and CIDRs in both directions.
     fn len(&self) -> usize {
-        self.rule_sets().map(RuleSet::len).sum()
+        self.rule_sets().map(|rules| rules.len() + rules.by_address.len()).sum()
     }
 
     /// Rule sets without rules, which deny everything.
@@ -509,13 +526,13 @@ impl ResolvedPolicy {
 
 /// Merges the rules of policies. Denies everything if the policies are unknown.
 ///
-/// Stops when there are more than `limit` rules, which have no room in the map.
-fn merge(policies: Option<&ActivePolicies>, limit: usize) -> ResolvedPolicy {
-    let Some(policies) = policies else { return ResolvedPolicy::deny_all() };
+/// Returns `None` as soon as there are more than `limit` rules, which have no room in the map.
+fn merge(policies: Option<&ActivePolicies>, limit: usize) -> Option<ResolvedPolicy> {
+    let Some(policies) = policies else { return Some(ResolvedPolicy::deny_all()) };
     let mut merged = ResolvedPolicy { default_allow: [true; 2], ..ResolvedPolicy::default() };
     for (_, policy) in policies {
         if merged.rule_sets().any(|rules| rules.len() > limit) {
-            break;
+            return None;
         }
         let [ingress, egress] = &mut merged.default_allow;
         for (rules, allow, more, more_allow) in [
@@ -529,10 +546,12 @@ fn merge(policies: Option<&ActivePolicies>, limit: usize) -> ResolvedPolicy {
         }
     }
     for (rules, allow) in [&mut merged.ingress, &mut merged.egress].into_iter().zip(merged.default_allow) {
-        if let Some(rules) = rules.as_mut().filter(|_| allow) {
+        let Some(rules) = rules else { continue };
+        rules.number_cidrs(limit)?;
+        if allow {
             let everything = PolicyKey { kind: PeerKind::Any as u8, ..PolicyKey::default() };
             rules.add(everything, PolicyVerdict::Allow);
         }
     }
-    merged
+    Some(merged)
 }

@@ -58,7 +58,14 @@ fn connections_continue_while_a_map_grows() {
         let range = format!("192.0.2.{at}/32").parse().unwrap();
         PolicyPeer::Addresses { range, except: Vec::new(), mesh: false }
     };
-    large.egress.as_mut().unwrap()[1].peers = Some((1..=200).map(peer).collect());
+    let rules = large.egress.as_mut().unwrap();
+    rules[1].peers = Some((1..=200).map(peer).collect());
+    // Addresses with the same rules would share them.
+    rules.extend((1..=200).map(|at| {
+        let mut own = egress("a1p1", 1000 + at..=1000 + at, false).egress.unwrap().remove(0);
+        own.peers = Some(vec![peer(at)]);
+        own
+    }));
     put_policy(&world, "large", &large);
     wait_until("the map to grow", || agent.process.log().contains("BPF maps have grown"));
     connection.continues();

@@ -5,10 +5,10 @@ use std::fmt;
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
-    Address, CidrKey, ConnectionEntry, ConnectionKey, Direction, Endpoint, FAULT_TARGETS_LEN, FAULTS_LEN,
-    Fault, FaultTarget, FragmentKey, FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry,
-    MasqueradeKey, NodeEntry, PolicyEntry, PolicyKey, Reason, ServiceFlow, ServiceFlowKey, SourceKey,
-    TrafficCount, metrics_index,
+    Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Direction, Endpoint,
+    FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, IpcacheEntry, METRICS_LEN,
+    MasqueradeEntry, MasqueradeKey, NodeEntry, PolicyEntry, PolicyKey, Reason, ServiceFlow, ServiceFlowKey,
+    SourceKey, TrafficCount, metrics_index,
 };
 
 use crate::connections::Connections;
@@ -18,8 +18,8 @@ use crate::ipcache::Ipcache;
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{
     BACKENDS, CIDRS, CONNECTION_STATES, CONNECTIONS, ENDPOINTS, FAULT_TARGETS, FAULTS, FRAGMENTS, GENERATION,
-    IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODES, POLICY, SERVICE_FLOWS, SERVICES,
-    SOURCES,
+    IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODES, POLICY, ROUTERS, SERVICE_FLOWS,
+    SERVICES, SOURCES,
 };
 use crate::mmap_array::MmapArray;
 use crate::nodes::Nodes;
@@ -30,7 +30,8 @@ use crate::typed_map::{Entries as _, KernelMap, TypedMap};
 pub struct DatapathMaps {
     pub(crate) ipcache: Ipcache,
     pub(crate) cidrs: KernelMap<CidrKey, IpcacheEntry>,
-    pub(crate) ip_blocks: KernelMap<CidrKey, IpcacheEntry>,
+    pub(crate) ip_blocks: KernelMap<BlockKey, BlockEntry>,
+    pub(crate) routers: KernelMap<Address, Address>,
     pub(crate) endpoints: KernelMap<Address, Endpoint>,
     pub(crate) policy: KernelMap<PolicyKey, PolicyEntry>,
     sources: KernelMap<SourceKey, u8>,
@@ -60,6 +61,7 @@ impl DatapathMaps {
             )?,
             cidrs: KernelMap::new(CIDRS, sizes.cidrs, take(object, CIDRS)?)?,
             ip_blocks: KernelMap::new(IP_BLOCKS, sizes.cidrs, take(object, IP_BLOCKS)?)?,
+            routers: KernelMap::new(ROUTERS, sizes.nodes, take(object, ROUTERS)?)?,
             endpoints: KernelMap::new(ENDPOINTS, sizes.endpoints, take(object, ENDPOINTS)?)?,
             policy: KernelMap::new(POLICY, sizes.policy, take(object, POLICY)?)?,
             sources: KernelMap::new(SOURCES, sizes.sources, take(object, SOURCES)?)?,
@@ -116,8 +118,13 @@ impl DatapathMaps {
         self.cidrs.borrow(&mut self.generation)
     }
 
-    /// Identities of the CIDRs in policies, for rules that apply to pods and nodes by address.
-    pub fn ip_blocks(&mut self) -> TypedMap<'_, CidrKey, IpcacheEntry> {
+    /// The address of the node that a router address counts as in rules with CIDRs.
+    pub fn routers(&mut self) -> TypedMap<'_, Address, Address> {
+        self.routers.borrow(&mut self.generation)
+    }
+
+    /// The CIDRs of each rule set.
+    pub fn ip_blocks(&mut self) -> TypedMap<'_, BlockKey, BlockEntry> {
         self.ip_blocks.borrow(&mut self.generation)
     }
 

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use landbridge_bpf_maps::{
-    Address, Backend, CidrKey, ConnectionEntry, ConnectionKey, Endpoint, IpcacheEntry, NodeEntry, NodeNumber,
-    PolicyEntry, PolicyKey, ServiceKey, ServiceSettings,
+    Address, Backend, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Endpoint, IpcacheEntry,
+    NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, ServiceKey, ServiceSettings,
 };
 use landbridge_bpf_verdict::conntrack::{is_alive, to_nanoseconds};
 
@@ -46,12 +46,13 @@ impl DatapathMaps {
         self.cidrs.find(&whole(address))
     }
 
-    /// Returns the entry of the smallest range around an address in `IP_BLOCKS`.
+    /// Returns the entry of the smallest range of a set around an address, or around the node with this router address.
     ///
     /// # Errors
     /// Likewise.
-    pub fn find_ip_block(&self, address: &Address) -> Result<Option<IpcacheEntry>, MapError> {
-        self.ip_blocks.find(&whole(address))
+    pub fn find_ip_block(&self, set: PolicySet, address: &Address) -> Result<Option<BlockEntry>, MapError> {
+        let address = self.routers.get(address)?.unwrap_or(*address);
+        self.ip_blocks.find(&BlockKey::around(set, address))
     }
 
     /// Returns another node of the mesh.

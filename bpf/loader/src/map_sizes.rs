@@ -18,7 +18,7 @@ use crate::map_specs::{self, MapSpec};
 pub struct MapSizes {
     /// Addresses of all pods and nodes of the mesh. 64 bytes each.
     pub ipcache: u32,
-    /// CIDRs of all clusters, and CIDRs in policies.
+    /// CIDRs of all clusters, and CIDRs in policies. Pods with different rules count separately.
     pub cidrs: u32,
     /// Pods of this node.
     pub endpoints: u32,
@@ -69,7 +69,7 @@ impl Default for MapSizes {
     fn default() -> Self {
         Self {
             ipcache: 1 << 19,
-            cidrs: 1 << 16,
+            cidrs: 1 << 18,
             endpoints: 1 << 12,
             policy: 1 << 18,
             nodes: NODES_LEN,

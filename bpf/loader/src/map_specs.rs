@@ -21,12 +21,12 @@ use aya::maps::{MapInfo, MapType};
 #[cfg(feature = "trial")]
 use landbridge_bpf_maps::LruMap;
 use landbridge_bpf_maps::{
-    Address, AffinityEntry, AffinityKey, Backend, CONNECTED_LEN, CachedFlow, CidrKey, ConnectedSocket,
-    Connection, ConnectionGroup, Endpoint, EventBudget, EventControl, FAULT_TARGETS_LEN, FAULTS_LEN, Fault,
-    FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN,
-    METRICS_LEN, MasqueradeEntry, MasqueradeKey, NodeEntry, Owner, PolicyEntry, PolicyKey, ServiceEntry,
-    ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TrafficCount,
-    UNWRITTEN_LEN, UdpPeerKey,
+    Address, AffinityEntry, AffinityKey, Backend, BlockEntry, BlockKey, CONNECTED_LEN, CachedFlow, CidrKey,
+    ConnectedSocket, Connection, ConnectionGroup, Endpoint, EventBudget, EventControl, FAULT_TARGETS_LEN,
+    FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, IpcacheEntry, IpcacheLine,
+    KNOWN_FLOWS_LEN, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NodeEntry, Owner, PolicyEntry, PolicyKey,
+    ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step,
+    TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -36,6 +36,7 @@ pub(crate) const IPCACHE: &str = "IPCACHE";
 pub(crate) const IPCACHE_REST: &str = "IPCACHE_REST";
 pub(crate) const CIDRS: &str = "CIDRS";
 pub(crate) const IP_BLOCKS: &str = "IP_BLOCKS";
+pub(crate) const ROUTERS: &str = "ROUTERS";
 pub(crate) const ENDPOINTS: &str = "ENDPOINTS";
 pub(crate) const POLICY: &str = "POLICY";
 pub(crate) const NODES: &str = "NODES";
@@ -120,13 +121,14 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 32] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 33] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (IPCACHE, MapSpec::new::<u32, IpcacheLine>(Array, sizes.ipcache_lines())),
         (IPCACHE_REST, MapSpec::new::<Address, IpcacheEntry>(Hash, sizes.ipcache_rest())),
         (CIDRS, MapSpec::new::<CidrKey, IpcacheEntry>(LpmTrie, sizes.cidrs)),
-        (IP_BLOCKS, MapSpec::new::<CidrKey, IpcacheEntry>(LpmTrie, sizes.cidrs)),
+        (IP_BLOCKS, MapSpec::new::<BlockKey, BlockEntry>(LpmTrie, sizes.cidrs)),
+        (ROUTERS, MapSpec::new::<Address, Address>(Hash, sizes.nodes)),
         (ENDPOINTS, MapSpec::new::<Address, Endpoint>(Hash, sizes.endpoints)),
         (POLICY, MapSpec::new::<PolicyKey, PolicyEntry>(Hash, sizes.policy)),
         (NODES, MapSpec::new::<u32, NodeEntry>(Array, sizes.nodes)),

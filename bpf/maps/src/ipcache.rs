@@ -24,9 +24,9 @@ pub mod identity {
     /// The largest identity that fits into the VNI of a VXLAN header, which has 24 bits.
     pub const MAX: u32 = (1 << 24) - 1;
     /// The first node-local identity. A node gives these to CIDRs in its policies, and other nodes do not
-    /// know them.
+    /// know them. In rules, this one stands for all of them.
     pub const FIRST_LOCAL: u32 = 1 << 24;
-    /// The first identity in `IP_BLOCKS`. Each CIDR has one there, for rules that apply to pods and nodes.
+    /// The first number in `IP_BLOCKS`, see [`BlockEntry`](crate::BlockEntry).
     pub const FIRST_BLOCK: u32 = 2 << 24;
     /// With the ID of a cluster added, it stands in rules for its pods whose identity is not
     /// [known](crate::PolicyKey::known).
@@ -43,7 +43,7 @@ impl NodeNumber {
     pub const NONE: Self = Self(0);
 }
 
-/// Security identity and node of an address or a range. Value of the `IPCACHE_REST`, `CIDRS` and `IP_BLOCKS` maps.
+/// Security identity and node of an address or a range. Value of the `IPCACHE_REST` and `CIDRS` maps.
 ///
 /// `IPCACHE_REST` is a `BPF_MAP_TYPE_HASH` with [`Address`] as key.
 #[repr(C)]
@@ -95,10 +95,9 @@ impl IpcacheLine {
     }
 }
 
-/// A range of addresses. Key of the `CIDRS` and `IP_BLOCKS` maps, each a `BPF_MAP_TYPE_LPM_TRIE`.
+/// A range of addresses. Key of the `CIDRS` map, a `BPF_MAP_TYPE_LPM_TRIE`.
 ///
-/// The programs look in `CIDRS` for addresses that are not in the ipcache. `IP_BLOCKS` has the CIDRs of policies, also
-/// around addresses of pods and nodes.
+/// The programs look in `CIDRS` for addresses that are not in the ipcache.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CidrKey {

@@ -12,7 +12,7 @@
 //!    ├─► ENDPOINTS                    pod of this node
 //!    ├─► IPCACHE, CIDRS               security identity and node of an address
 //!    ├─► POLICY, CONNECTIONS          allowed by a policy, or part of an allowed connection
-//!    │     └─► IP_BLOCKS              CIDR of a policy around the address of a pod or node
+//!    │     └─► IP_BLOCKS, ROUTERS     CIDR of a policy around an address
 //!    ├─► MASQUERADE                   address and port of the node for traffic that leaves the cluster
 //!    └─► NODES                        tunnel endpoint of another node
 //!
@@ -71,7 +71,9 @@ pub use masquerade::{MASQUERADE_PORTS, MasqueradeEntry, MasqueradeKey};
 pub use metrics::{Direction, METRICS_LEN, TrafficCount, metrics_index};
 pub use node_config::{MAX_UPLINKS, NodeConfig, Uplink};
 pub use owner::Owner;
-pub use policy::{KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict};
+pub use policy::{
+    BlockEntry, BlockKey, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
+};
 pub use reason::Reason;
 pub use service::{
     AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, CONNECTED_LEN, ConnectedSocket, MAGLEV_LEN,
@@ -85,7 +87,7 @@ pub use step::Step;
 ///
 /// Increase it when the size, the layout or the meaning of a type changes. A new name of a field needs no new
 /// version: neither the kernel nor the loader compares names.
-pub const SCHEMA: u32 = 10;
+pub const SCHEMA: u32 = 11;
 
 /// Asserts the size of each type and implements `aya::Pod` for it.
 macro_rules! map_element {
@@ -104,6 +106,8 @@ map_element! {
     AffinityEntry => 32,
     AffinityKey => 24,
     Backend => 24,
+    BlockEntry => 8,
+    BlockKey => 24,
     CidrKey => 20,
     ConnectedSocket => 48,
     Connection => 64,

@@ -1,6 +1,6 @@
 //! Policy rules.
 
-use crate::identity;
+use crate::{Address, CidrKey, identity};
 
 /// ID of a rule set in the `POLICY` map.
 ///
@@ -68,6 +68,52 @@ impl PolicyKey {
     }
 }
 
+/// A CIDR in the rules of a set. Key of the `IP_BLOCKS` map, a `BPF_MAP_TYPE_LPM_TRIE`.
+///
+/// Each set has only its own CIDRs, so that its size does not depend on the policies of others.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BlockKey {
+    /// Prefix length, including [`SET_BITS`](Self::SET_BITS).
+    pub prefix_len: u32,
+    pub set: PolicySet,
+    pub address: Address,
+}
+
+impl BlockKey {
+    pub const SET_BITS: u32 = 32;
+
+    #[inline]
+    #[must_use]
+    pub const fn new(set: PolicySet, range: CidrKey) -> Self {
+        Self { prefix_len: Self::SET_BITS + range.prefix_len, set, address: range.address }
+    }
+
+    /// The key that finds the smallest CIDR around an address.
+    #[inline]
+    #[must_use]
+    pub const fn around(set: PolicySet, address: Address) -> Self {
+        Self::new(set, CidrKey { prefix_len: 128, address })
+    }
+
+    #[must_use]
+    pub const fn range(&self) -> CidrKey {
+        CidrKey { prefix_len: self.prefix_len.saturating_sub(Self::SET_BITS), address: self.address }
+    }
+}
+
+/// The [`PolicyKey::peer`] of the rules for the addresses in a CIDR, or 0. Value of the `IP_BLOCKS` map.
+///
+/// CIDRs with the same rules have the same number, from [`identity::FIRST_BLOCK`].
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BlockEntry {
+    /// For addresses outside of the mesh.
+    pub outside: u32,
+    /// For pods and nodes. Only the CIDRs of Kubernetes' policies select them.
+    pub mesh: u32,
+}
+
 /// A set of key forms: a bit for each combination of [`PeerKind`] with one port, one protocol or all
 /// protocols.
 ///
@@ -79,7 +125,7 @@ pub struct KeyForms(pub u16);
 
 impl KeyForms {
     pub const ALL: Self = Self(u16::MAX);
-    /// Part of the form of keys with an identity of `IP_BLOCKS`, so that other sets need no lookup there.
+    /// Part of the form of keys with a number of `IP_BLOCKS`, so that other sets need no lookup there.
     pub const BLOCKS: Self = Self(1 << 15);
     /// Likewise for keys with [`identity::FIRST_UNKNOWN_POD`].
     pub const UNKNOWN_PODS: Self = Self(1 << 14);

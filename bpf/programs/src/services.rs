@@ -75,9 +75,15 @@ impl Services for Maps {
 /// See [`Services::is_in_row`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn is_in_row_global(service: *const ServiceEntry, wanted: *const ServiceFlow, first: u32) -> u64 {
+pub extern "C" fn is_in_row_global(
+    service: *const ServiceEntry,
+    wanted: *const ServiceFlow,
+    first: u32,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() }) else { return 0 };
+    let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() }) else {
+        return 0;
+    };
     u64::from(is_in_row(&Maps, service, wanted, first))
 }
 
@@ -86,7 +92,9 @@ pub extern "C" fn is_in_row_global(service: *const ServiceEntry, wanted: *const 
 #[inline(never)]
 pub extern "C" fn has_backend_of(service: *const ServiceEntry, socket: *const SocketTranslation) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(service), Some(socket)) = (unsafe { service.as_ref() }, unsafe { socket.as_ref() }) else { return 0 };
+    let (Some(service), Some(socket)) = (unsafe { service.as_ref() }, unsafe { socket.as_ref() }) else {
+        return 0;
+    };
     let wanted = ServiceFlow { address: socket.backend, port: socket.backend_port, ..ServiceFlow::default() };
     u64::from(has_backend_anywhere(&Maps, service, &wanted))
 }

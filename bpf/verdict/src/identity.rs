@@ -1,6 +1,8 @@
 //! The identity and the node of an address, and the structure of identity numbers.
 
-use landbridge_bpf_maps::{Address, Direction, IpcacheEntry, NodeEntry, NodeNumber, identity};
+use landbridge_bpf_maps::{
+    Address, BlockEntry, Direction, IpcacheEntry, NodeEntry, NodeNumber, PolicySet, identity,
+};
 
 use crate::packet::Flow;
 
@@ -11,8 +13,10 @@ pub trait Ipcache {
     /// The entry of the longest prefix that contains the address.
     fn prefix_entry(&self, address: &Address) -> Option<IpcacheEntry>;
     fn node(&self, number: NodeNumber) -> Option<NodeEntry>;
-    /// The identity of the smallest CIDR in `IP_BLOCKS` around the other side of an endpoint, or 0.
-    fn block_around_peer(&self, flow: &Flow, direction: Direction) -> u32;
+    /// The entry of the smallest CIDR of a set around the other side of an endpoint, or zeros.
+    ///
+    /// An address in `ROUTERS` counts as the address of its node.
+    fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry;
 
     /// Calls [`ipcache_entry`] with these maps. The kernel side returns the world for an unknown address.
     #[inline(always)]

@@ -5,11 +5,13 @@
 //! the protocol, everything): at most 12 lookups, and only for the forms that the set uses. Port ranges take
 //! four more for each of their sizes, 72 at most.
 //!
-//! If the set has rules for pods and nodes by address, there is a second round with the identity that `IP_BLOCKS` has
-//! for the address. If it denies pods by their labels, there is another one for an identity whose labels are unknown: they
+//! If the set has rules with CIDRs, there is a second round with the number that `IP_BLOCKS` has for the
+//! address. If it denies pods by their labels, there is another one for an identity whose labels are unknown: they
 //! might be the denied ones.
 
-use landbridge_bpf_maps::{Direction, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict, identity};
+use landbridge_bpf_maps::{
+    BlockEntry, Direction, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict, identity,
+};
 
 use crate::identity::{Ipcache, cluster_of, is_allocated};
 use crate::packet::Flow;
@@ -50,7 +52,7 @@ pub trait Rules {
     where
         Self: Ipcache,
     {
-        decide(self, question, || self.block_around_peer(flow, direction))
+        decide(self, question, |set| self.block_around_peer(set, flow, direction))
     }
 
     /// Calls [`verdicts`] with these rules.
@@ -117,17 +119,18 @@ impl PolicyQuery {
 
 /// Returns the verdict of a policy set. Deny wins over allow, however precise the rules are.
 ///
-/// `block` returns the identity that `IP_BLOCKS` has for the peer's address, or 0. It does not count for the world: a
+/// `block` returns the entry of `IP_BLOCKS` for the peer's address. It does not count for the identity of the world: a
 /// client outside of the mesh can have the address of a node that masqueraded it, but no rule for the node applies to
 /// the client.
 #[inline(always)]
 pub fn decide<R: Rules + ?Sized>(
     rules: &R,
     question: &mut PolicyQuery,
-    block: impl FnOnce() -> u32,
+    block: impl FnOnce(PolicySet) -> BlockEntry,
 ) -> Decision {
+    let peer = question.peer.min(identity::FIRST_LOCAL);
+    question.peer = peer;
     let mut seen = all_verdicts(rules, question);
-    let peer = question.peer;
     if !question.unused_forms.has(KeyForms::UNKNOWN_PODS)
         && is_allocated(peer)
         && rules.verdict(&PolicyKey::known(peer)) == 0
@@ -136,7 +139,8 @@ pub fn decide<R: Rules + ?Sized>(
         seen |= all_verdicts(rules, question);
     }
     if !question.unused_forms.has(KeyForms::BLOCKS) && peer != identity::WORLD {
-        question.peer = block();
+        let BlockEntry { outside, mesh } = block(question.set);
+        question.peer = if peer == identity::FIRST_LOCAL { outside } else { mesh };
         seen |= all_verdicts(rules, question);
     }
     // A verdict that this version does not know denies.
@@ -226,7 +230,7 @@ mod tests {
 
     const SHIFT: u32 = 16;
 
-    /// Asks about a peer with the identity `block` in `IP_BLOCKS`, or 0.
+    /// Asks about a peer with the number `block` in `IP_BLOCKS`, or 0.
     fn ask(tables: &Tables, set: u32, peer: u32, block: u32, protocol: u8, port: u16) -> Decision {
         let port = port.to_be_bytes();
         let ranges = tables
@@ -247,13 +251,16 @@ mod tests {
                 port_prefixes,
                 unused_forms,
             },
-            || block,
+            |_| match peer {
+                identity::FIRST_LOCAL.. => BlockEntry { outside: block, mesh: 0 },
+                _ => BlockEntry { outside: 0, mesh: block },
+            },
         )
     }
 
     type Rule = (PolicyKey, PolicyVerdict);
 
-    /// Identities of CIDRs.
+    /// Numbers in `IP_BLOCKS`.
     const BLOCKS: std::ops::Range<u32> = identity::FIRST_BLOCK..identity::FIRST_BLOCK + 2;
 
     fn peers() -> impl Strategy<Value = u32> {
@@ -262,6 +269,7 @@ mod tests {
             Just(identity::WORLD),
             Just(identity::REMOTE_NODE),
             Just(1 << SHIFT),
+            identity::FIRST_LOCAL..identity::FIRST_LOCAL + 2,
             (0u32..3, 256u32..259).prop_map(|(cluster, number)| cluster << SHIFT | number),
         ]
     }
@@ -304,7 +312,10 @@ mod tests {
         let allocated = (256..1 << 24).contains(&peer);
         let matching = rules.iter().filter(|(key, _)| {
             let of_peer = match key.kind {
-                0 => key.peer == peer || key.peer == block && peer != identity::WORLD,
+                0 => {
+                    key.peer == peer.min(identity::FIRST_LOCAL)
+                        || key.peer == block && peer != identity::WORLD
+                }
                 1 => allocated && key.peer == peer >> SHIFT,
                 2 => allocated,
                 _ => true,

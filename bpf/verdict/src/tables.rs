@@ -4,9 +4,9 @@ use core::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use landbridge_bpf_maps::{
-    Address, CidrKey, ConnectionEntry, ConnectionKey, Direction, FragmentKey, FragmentPorts, IpcacheEntry,
-    MasqueradeEntry, MasqueradeKey, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, ServiceFlow,
-    ServiceFlowKey,
+    Address, BlockEntry, CidrKey, ConnectionEntry, ConnectionKey, Direction, FragmentKey, FragmentPorts,
+    IpcacheEntry, MasqueradeEntry, MasqueradeKey, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet,
+    ServiceFlow, ServiceFlowKey,
 };
 
 use crate::conntrack::{Lifetimes, is_alive, new_entry, update_entry, visible_flags};
@@ -19,7 +19,8 @@ use crate::{
 pub struct Tables {
     pub addresses: BTreeMap<Address, IpcacheEntry>,
     pub prefixes: BTreeMap<CidrKey, IpcacheEntry>,
-    pub blocks: BTreeMap<CidrKey, IpcacheEntry>,
+    pub blocks: BTreeMap<PolicySet, BTreeMap<CidrKey, BlockEntry>>,
+    pub routers: BTreeMap<Address, Address>,
     pub nodes: BTreeMap<NodeNumber, NodeEntry>,
     pub rules: BTreeMap<PolicyKey, PolicyEntry>,
     pub connections: RefCell<BTreeMap<ConnectionKey, ConnectionEntry>>,
@@ -57,12 +58,14 @@ impl Ipcache for Tables {
         self.nodes.get(&number).copied()
     }
 
-    fn block_around_peer(&self, flow: &Flow, direction: Direction) -> u32 {
-        longest_match(&self.blocks, flow.peer_address(direction)).map_or(0, |entry| entry.identity)
+    fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
+        let address = flow.peer_address(direction);
+        let address = self.routers.get(address).unwrap_or(address);
+        self.blocks.get(&set).and_then(|blocks| longest_match(blocks, address)).unwrap_or_default()
     }
 }
 
-fn longest_match(cidrs: &BTreeMap<CidrKey, IpcacheEntry>, address: &Address) -> Option<IpcacheEntry> {
+fn longest_match<V: Copy>(cidrs: &BTreeMap<CidrKey, V>, address: &Address) -> Option<V> {
     let bits = u128::from_be_bytes(address.0);
     let covers = |key: &CidrKey| {
         let behind = 128 - key.prefix_len.min(128);

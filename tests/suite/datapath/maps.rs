@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use landbridge_bpf_loader::maps::{
-    Address, Backend, CidrKey, Endpoint, Fault, FaultTarget, IPV4_PREFIX_BITS, IpcacheEntry, NodeEntry,
-    NodeNumber, SCHEMA, ServiceKey, ServiceSettings,
+    Address, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, Fault, FaultTarget, IPV4_PREFIX_BITS,
+    IpcacheEntry, NodeEntry, NodeNumber, PolicySet, SCHEMA, ServiceKey, ServiceSettings,
 };
 use landbridge_bpf_loader::{Datapath, DatapathError, MapError, MapSizes};
 use landbridge_lab::requirement::{Requirement, met};
@@ -71,7 +71,9 @@ fn entries_are_read_back_by_the_next_process() {
     );
     assert!(!cidrs.remove(&cidr(24, 0)).unwrap() && cidrs.remove(&cidr(8, 0)).unwrap());
 
-    datapath.ip_blocks().upsert(&cidr(8, 0), &entry(500)).unwrap();
+    let block = (BlockKey::new(PolicySet(3), cidr(8, 0)), BlockEntry { outside: 500, mesh: 501 });
+    datapath.ip_blocks().upsert(&block.0, &block.1).unwrap();
+    datapath.routers().upsert(&one, &one).unwrap();
 
     let there = NodeEntry { underlay: one, cluster: 2 };
     datapath.nodes().set(NodeNumber(5), there).unwrap();
@@ -101,7 +103,8 @@ fn entries_are_read_back_by_the_next_process() {
     let mut datapath = open();
     assert_eq!(datapath.ipcache().entries().unwrap(), BTreeMap::from([(one, entry(302))]));
     assert_eq!(datapath.cidrs().entries().unwrap(), BTreeMap::from([(cidr(16, 1), entry(401))]));
-    assert_eq!(datapath.ip_blocks().entries().unwrap(), BTreeMap::from([(cidr(8, 0), entry(500))]));
+    assert_eq!(datapath.ip_blocks().entries().unwrap(), BTreeMap::from([block]));
+    assert_eq!(datapath.routers().entries().unwrap(), BTreeMap::from([(one, one)]));
     assert_eq!(datapath.nodes().entries().unwrap(), BTreeMap::from([(NodeNumber(5), there)]));
     assert_eq!(datapath.faults().entries().unwrap(), BTreeMap::from([(1, fault)]));
     assert_eq!(datapath.fault_targets().entries().unwrap(), BTreeMap::from([(target, 2)]));

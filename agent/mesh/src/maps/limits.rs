@@ -1,7 +1,7 @@
 //! Shares the BPF maps of a node among all tenants.
 //!
-//! If their objects need more entries than a map has, the largest policies and the services of the largest
-//! namespaces are left out. The order in which the objects were created does not matter.
+//! If their objects need more entries than a map has, the largest policies and services of the namespaces
+//! that need most are left out. The order in which the objects were created does not matter.
 //!
 //! - A policy that is left out blocks the pods that it selects.
 //! - A service that is left out cannot be reached.

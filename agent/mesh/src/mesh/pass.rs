@@ -95,12 +95,12 @@ impl Mesh {
         self.policies.clear_caches();
         let topology = self.topology();
         let nodes = self.number_nodes(&topology);
-        let (endpoints, policy) = self.endpoints_and_policy(&topology);
+        let (endpoints, (policy, ip_blocks)) = self.endpoints_and_policy(&topology);
         let ipcache = self.all_addresses(&topology, &endpoints);
-        let (cidrs, ip_blocks) = self.cidrs_and_blocks(self.other_nodes(&topology));
+        let (cidrs, routers) = self.cidrs_and_routers(self.other_nodes(&topology));
         let (services, sources) = self.all_services(&topology);
         self.last_topology = Some(topology);
-        MapContents { ipcache, cidrs, ip_blocks, nodes, endpoints, policy, sources, services }
+        MapContents { ipcache, cidrs, ip_blocks, routers, nodes, endpoints, policy, sources, services }
     }
 
     /// Computes the writes that turn `actual` into the desired contents.
@@ -171,8 +171,9 @@ impl Mesh {
         actual: &MapContents,
         Difference { desired, actual: part }: &mut Difference,
     ) {
-        (desired.endpoints, desired.policy) = self.endpoints_and_policy(topology);
+        (desired.endpoints, (desired.policy, desired.ip_blocks)) = self.endpoints_and_policy(topology);
         (part.endpoints, part.policy) = (actual.endpoints.clone(), actual.policy.clone());
+        part.ip_blocks.clone_from(&actual.ip_blocks);
         let endpoints = desired.endpoints.iter();
         let changed = endpoints
             .filter(|(address, pod)| actual.ipcache.get(address) != Some(&ipcache::local_entry(pod)));

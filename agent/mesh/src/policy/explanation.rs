@@ -6,11 +6,12 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use landbridge_bpf_maps::{Address, Direction, PeerKind, PolicyKey, PolicySet, PolicyVerdict};
+use landbridge_bpf_maps::{
+    Address, BlockEntry, Direction, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict, identity,
+};
 use landbridge_bpf_verdict::{Decision, PolicyQuery, Rules, decide};
 use landbridge_kvstore_schema::NamespacedName;
 
-use super::cidr_identities::block_identity;
 use super::name::PolicyName;
 use super::rule_sets::RuleSet;
 use super::{Policies, ResolvedPolicy};
@@ -100,16 +101,13 @@ impl Policies {
         shift: u32,
     ) -> Option<PolicyExplanation> {
         let policies = self.active.get(self.subject(pod)?)?;
-        let block = self.cidr_identities.smallest_around(lookup.peer_address.into());
-        let block = block.and_then(|range| self.cidr_identities.get(range));
-        let block = block.map_or(0, block_identity);
         let is_known = self.known.values().any(|known| known.contains(&lookup.peer));
         let evaluated = policies.iter().filter_map(|(name, policy)| {
             let rules = match lookup.direction {
                 Direction::Ingress => policy.ingress.as_ref()?,
                 Direction::Egress => policy.egress.as_ref()?,
             };
-            let (verdict, precision) = evaluate(rules, lookup, (block, is_known), shift);
+            let (verdict, precision) = evaluate(rules, lookup, is_known, shift);
             Some((name, verdict, precision))
         });
         let evaluated: Vec<_> = evaluated.collect();
@@ -128,21 +126,31 @@ impl Policies {
 fn evaluate(
     rules: &RuleSet,
     lookup: &PolicyLookup,
-    (block, is_known): (u32, bool),
+    is_known: bool,
     shift: u32,
 ) -> (Option<PolicyVerdict>, PolicyMatch) {
     let PolicyLookup { peer, protocol, port, .. } = *lookup;
-    let recorder = MatchRecorder { rules, is_known, allowing: Cell::default(), denying: Cell::default() };
+    let mut of_address = RuleSet::default();
+    for (key, verdict) in rules.by_address.at(lookup.peer_address.into(), peer >= identity::FIRST_LOCAL) {
+        of_address.add(key, verdict);
+    }
+    let block = BlockEntry { outside: identity::FIRST_BLOCK, mesh: identity::FIRST_BLOCK };
+    let recorder = MatchRecorder {
+        rules: [rules, &of_address],
+        is_known,
+        allowing: Cell::default(),
+        denying: Cell::default(),
+    };
     let mut query = PolicyQuery {
         set: ANY_SET,
         peer,
         shift,
         protocol,
         port,
-        port_prefixes: rules.port_prefixes(),
-        unused_forms: rules.unused_forms(),
+        port_prefixes: rules.port_prefixes() | of_address.port_prefixes(),
+        unused_forms: KeyForms(rules.unused_forms().0 & of_address.unused_forms().0),
     };
-    match decide(&recorder, &mut query, || block) {
+    match decide(&recorder, &mut query, |_| block) {
         Decision::Deny => (Some(PolicyVerdict::Deny), recorder.denying.get()),
         Decision::Allow => (Some(PolicyVerdict::Allow), recorder.allowing.get()),
         Decision::NoMatch => (None, PolicyMatch::None),
@@ -154,7 +162,7 @@ const ANY_SET: PolicySet = PolicySet(1);
 
 /// Records the most specific rules that match during a lookup.
 struct MatchRecorder<'a> {
-    rules: &'a RuleSet,
+    rules: [&'a RuleSet; 2],
     /// See [`PolicyKey::known`].
     is_known: bool,
     allowing: Cell<PolicyMatch>,
@@ -166,7 +174,8 @@ impl Rules for MatchRecorder<'_> {
         if key.set != ANY_SET {
             return self.is_known.into();
         }
-        let Some(verdict) = self.rules.get(&PolicyKey { set: PolicySet::default(), ..*key }) else {
+        let key = &PolicyKey { set: PolicySet::default(), ..*key };
+        let Some(verdict) = self.rules.iter().find_map(|rules| rules.get(key)) else {
             return 0;
         };
         let precision = match verdict {

@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use landbridge_bpf_maps::{PeerKind, PolicyKey};
+use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict};
 use landbridge_kvstore_schema::{
     ClusterName, Entity, IpPrefix, Labels, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
     PolicyRule,
 };
 
-use super::cidr_identities::{CidrIdentities, block_identity};
+use super::address_rules::IpBlock;
 use super::named_ports::{self, Ports, Receivers};
 use super::resolution::named_port;
+use super::rule_sets::RuleSet;
 use super::{MAX_ADDRESSES, PolicyContext};
 use crate::Problem;
 use crate::records::Records;
@@ -28,64 +29,55 @@ struct Receiver<'a> {
 }
 
 impl PolicyContext<'_> {
-    /// Returns rules for the ports that pods have under the names in an egress rule.
-    pub(super) fn receiver_rules(
+    /// Adds rules for the ports that pods have under the names in an egress rule.
+    pub(super) fn add_receiver_rules(
         &self,
         rule: &PolicyRule,
         receivers: &Receivers,
-        cidr_identities: &CidrIdentities,
-    ) -> Vec<PolicyKey> {
+        rule_set: &mut RuleSet,
+    ) {
         if rule.port_names.is_empty() {
-            return Vec::new();
+            return;
         }
+        let verdict = if rule.deny { PolicyVerdict::Deny } else { PolicyVerdict::Allow };
         let to = |peer: u32, ports: PolicyKey| PolicyKey { peer, kind: PeerKind::Identity as u8, ..ports };
-        let keys_of = |ports| named_ports::named(&rule.port_names, ports).flat_map(named_port);
-        let mut found = Vec::new();
         for (cluster, records) in self.all_records() {
             let selected = self.selected(rule, cluster, records, receivers);
             if self.allows_so_many(cluster, &selected) {
                 for Receiver { address, identity, ports } in selected {
-                    let of_address =
-                        |address| cidr_identities.get(IpPrefix::host(address)).map(block_identity);
-                    let Some(peer) = address.map_or(Some(identity.0), of_address) else { continue };
-                    found.extend(keys_of(ports).map(|key| to(peer, key)));
+                    let keys = named_ports::named(&rule.port_names, ports).flat_map(named_port);
+                    if let Some(address) = address {
+                        let block =
+                            IpBlock { range: IpPrefix::host(address), except: Vec::new(), mesh: true };
+                        rule_set.by_address.add(vec![block], &keys.collect::<Vec<_>>(), verdict);
+                    } else {
+                        keys.for_each(|key| rule_set.add(to(identity.0, key), verdict));
+                    }
                 }
             } else if rule.deny {
-                let identities: BTreeSet<_> = selected.iter().map(|receiver| receiver.identity).collect();
-                found.extend(identities.into_iter().map(|identity| to(identity.0, PolicyKey::default())));
+                for receiver in selected {
+                    rule_set.add(to(receiver.identity.0, PolicyKey::default()), verdict);
+                }
             }
         }
-        found
     }
 
-    /// Returns the addresses that need a CIDR identity for the egress rules of a policy, and the first problem.
-    pub(super) fn receiver_addresses(
+    /// Finds the first cluster that has too many pods or ports for an egress rule of a policy.
+    pub(super) fn receiver_problem(
         &self,
         name: &NamespacedName,
         policy: &Policy,
         receivers: &Receivers,
-    ) -> (Vec<IpPrefix>, Option<Problem>) {
-        let (mut addresses, mut problem) = (Vec::new(), None);
-        for rule in policy.egress.iter().flatten().filter(|rule| !rule.port_names.is_empty()) {
-            let may_matter =
-                |cluster| receivers.has_addresses(cluster) || receivers.count(cluster) > MAX_PORTS;
-            for (cluster, records) in self.all_records().filter(|(cluster, _)| may_matter(cluster)) {
-                let selected = self.selected(rule, cluster, records, receivers);
-                if self.allows_so_many(cluster, &selected) {
-                    addresses
-                        .extend(selected.iter().filter_map(|receiver| receiver.address).map(IpPrefix::host));
-                } else {
-                    let (policy, cluster) = (name.clone(), cluster.clone());
-                    problem.get_or_insert(Problem::TooManyReceivers {
-                        policy,
-                        cluster,
-                        addresses: MAX_ADDRESSES,
-                        ports: MAX_PORTS,
-                    });
-                }
-            }
-        }
-        (addresses, problem)
+    ) -> Option<Problem> {
+        let mut rules = policy.egress.iter().flatten().filter(|rule| !rule.port_names.is_empty());
+        let may_matter = |cluster| receivers.has_addresses(cluster) || receivers.count(cluster) > MAX_PORTS;
+        let (cluster, _) = rules.find_map(|rule| {
+            self.all_records().filter(|(cluster, _)| may_matter(cluster)).find(|(cluster, records)| {
+                !self.allows_so_many(cluster, &self.selected(rule, cluster, records, receivers))
+            })
+        })?;
+        let (policy, cluster) = (name.clone(), cluster.clone());
+        Some(Problem::TooManyReceivers { policy, cluster, addresses: MAX_ADDRESSES, ports: MAX_PORTS })
     }
 
     /// The pods of a cluster that a rule applies to.

@@ -7,7 +7,7 @@ use landbridge_kvstore_schema::{
     Entity, IcmpType, NamedPort, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
 };
 
-use super::cidr_identities::{CidrIdentities, block_identity};
+use super::address_rules::IpBlock;
 use super::named_ports::{self, Receivers};
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
@@ -23,33 +23,30 @@ impl PolicyContext<'_> {
         policy: &Policy,
         own_ports: &BTreeSet<NamedPort>,
         receivers: &Receivers,
-        cidr_identities: &CidrIdentities,
         selectors: &mut SelectorCache,
     ) -> Option<ResolvedPolicy> {
-        let mut peers = |rule: &PolicyRule| self.peers(rule, cidr_identities, selectors);
+        let mut peers = |rule: &PolicyRule| self.peers(rule, selectors);
         let default_allow = [policy.ingress_default_allow, policy.egress_default_allow];
         let mut resolved = ResolvedPolicy { default_allow, ..ResolvedPolicy::default() };
         if let Some(rules) = &policy.ingress {
             let named = |rule: &PolicyRule| {
                 named_ports::named(&rule.port_names, own_ports).flat_map(named_port).collect()
             };
-            let receivers = |_: &PolicyRule| Vec::new();
-            resolved.ingress = Some(self.resolve_rules(rules, &mut peers, named, receivers)?);
+            resolved.ingress = Some(self.resolve_rules(rules, &mut peers, named, None)?);
         }
         if let Some(rules) = &policy.egress {
-            let receivers = |rule: &PolicyRule| self.receiver_rules(rule, receivers, cidr_identities);
-            resolved.egress = Some(self.resolve_rules(rules, &mut peers, |_| Vec::new(), receivers)?);
+            resolved.egress = Some(self.resolve_rules(rules, &mut peers, |_| Vec::new(), Some(receivers))?);
         }
         Some(resolved)
     }
 
-    /// `named` returns more ports for all peers of a rule, `receivers` returns ports with their peer.
+    /// `named` returns more ports for all peers of a rule, `receivers` have the ports for names in egress rules.
     fn resolve_rules(
         &self,
         rules: &[PolicyRule],
         mut peers: impl FnMut(&PolicyRule) -> Vec<(PeerKind, u32)>,
         named: impl Fn(&PolicyRule) -> Vec<PolicyKey>,
-        receivers: impl Fn(&PolicyRule) -> Vec<PolicyKey>,
+        receivers: Option<&Receivers>,
     ) -> Option<RuleSet> {
         let mut rule_set = RuleSet::default();
         for rule in rules {
@@ -65,8 +62,9 @@ impl PolicyContext<'_> {
                     return None;
                 }
             }
-            for key in receivers(rule) {
-                rule_set.add(key, verdict);
+            rule_set.by_address.add(blocks(rule), &ports, verdict);
+            if let Some(receivers) = receivers {
+                self.add_receiver_rules(rule, receivers, &mut rule_set);
             }
             if rule_set.len() > self.limits.policy {
                 return None;
@@ -75,12 +73,7 @@ impl PolicyContext<'_> {
         Some(rule_set)
     }
 
-    fn peers(
-        &self,
-        rule: &PolicyRule,
-        cidr_identities: &CidrIdentities,
-        selectors: &mut SelectorCache,
-    ) -> Vec<(PeerKind, u32)> {
+    fn peers(&self, rule: &PolicyRule, selectors: &mut SelectorCache) -> Vec<(PeerKind, u32)> {
         let Some(peers) = rule.own_peers() else { return vec![(PeerKind::Any, 0)] };
         let mut found = Vec::new();
         if self.is_world(peers, rule.deny) {
@@ -89,20 +82,8 @@ impl PolicyContext<'_> {
         for peer in peers {
             match peer {
                 PolicyPeer::Pods(selector) => self.pods(selector, rule.deny, selectors, &mut found),
-                PolicyPeer::Entity(entity) => {
-                    found.extend(self.entity(*entity));
-                    if *entity == Entity::World {
-                        found.extend(cidr_identities.all().map(|identity| (PeerKind::Identity, identity)));
-                    }
-                }
-                PolicyPeer::Addresses { range, except, mesh } => {
-                    for identity in cidr_identities.within(*range, except) {
-                        found.push((PeerKind::Identity, identity));
-                        if *mesh {
-                            found.push((PeerKind::Identity, block_identity(identity)));
-                        }
-                    }
-                }
+                PolicyPeer::Entity(entity) => found.extend(self.entity(*entity)),
+                PolicyPeer::Addresses { .. } => {}
             }
         }
         found
@@ -157,7 +138,9 @@ impl PolicyContext<'_> {
     fn entity(&self, entity: Entity) -> Vec<(PeerKind, u32)> {
         match entity {
             Entity::All => vec![(PeerKind::Any, 0)],
-            Entity::World => vec![(PeerKind::Identity, identity::WORLD)],
+            Entity::World => {
+                vec![(PeerKind::Identity, identity::WORLD), (PeerKind::Identity, identity::FIRST_LOCAL)]
+            }
             // As in Cilium, nodes of all clusters have the same identity, so that this includes nodes of
             // other clusters.
             Entity::Cluster => vec![
@@ -171,6 +154,17 @@ impl PolicyContext<'_> {
             Entity::RemoteNode => vec![(PeerKind::Identity, identity::REMOTE_NODE)],
         }
     }
+}
+
+/// The peers of a rule that are CIDRs.
+fn blocks(rule: &PolicyRule) -> Vec<IpBlock> {
+    let blocks = rule.own_peers().into_iter().flatten().filter_map(|peer| match peer {
+        PolicyPeer::Addresses { range, except, mesh } => {
+            Some(IpBlock { range: *range, except: except.clone(), mesh: *mesh })
+        }
+        PolicyPeer::Pods(_) | PolicyPeer::Entity(_) => None,
+    });
+    blocks.collect()
 }
 
 /// Returns the rule key of an ICMP type, likewise without a peer.

@@ -9,19 +9,35 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landbridge_bpf_maps::{KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict};
+use landbridge_bpf_maps::{BlockEntry, BlockKey, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict};
+use landbridge_kvstore_schema::IpPrefix;
+
+use super::address_rules::{AddressRules, NumberedRules};
+use crate::address_ranges::cidr_key;
+
+/// Contents of the `POLICY` and `IP_BLOCKS` maps.
+pub(crate) type RuleMaps = (BTreeMap<PolicyKey, PolicyEntry>, BTreeMap<BlockKey, BlockEntry>);
 
 /// The rules for one direction of an endpoint. Their keys have no set ID.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RuleSet {
     rules: BTreeMap<PolicyKey, PolicyVerdict>,
+    /// Until [`RuleSet::number_cidrs`] turns them into `blocks` and more `rules`.
+    pub(super) by_address: AddressRules,
+    blocks: BTreeMap<IpPrefix, BlockEntry>,
     port_prefixes: u16,
     unused_forms: KeyForms,
 }
 
 impl Default for RuleSet {
     fn default() -> Self {
-        Self { rules: BTreeMap::new(), port_prefixes: 0, unused_forms: KeyForms::ALL }
+        Self {
+            rules: BTreeMap::new(),
+            by_address: AddressRules::default(),
+            blocks: BTreeMap::new(),
+            port_prefixes: 0,
+            unused_forms: KeyForms::ALL,
+        }
     }
 }
 
@@ -41,6 +57,10 @@ impl RuleSet {
         self.rules.get(key).copied()
     }
 
+    pub(super) fn keys(&self) -> impl Iterator<Item = &PolicyKey> {
+        self.rules.keys()
+    }
+
     /// Number of rules.
     pub(super) fn len(&self) -> usize {
         self.rules.len()
@@ -50,6 +70,23 @@ impl RuleSet {
         for (key, verdict) in &other.rules {
             self.add(*key, *verdict);
         }
+        self.by_address.extend(&other.by_address);
+    }
+
+    /// Makes the set ready for the maps. Returns `None` if its CIDRs need more than `limit` rules.
+    pub(super) fn number_cidrs(&mut self, limit: usize) -> Option<()> {
+        let NumberedRules { blocks, rules } = std::mem::take(&mut self.by_address).numbered(limit)?;
+        if !rules.is_empty() {
+            self.blocks = blocks;
+        }
+        for (key, verdict) in rules {
+            self.add(key, verdict);
+        }
+        Some(())
+    }
+
+    pub(super) fn cidrs(&self) -> impl ExactSizeIterator<Item = IpPrefix> {
+        self.blocks.keys().copied()
     }
 
     /// As in [`Endpoint::port_prefixes`](landbridge_bpf_maps::Endpoint::port_prefixes).
@@ -68,7 +105,13 @@ impl RuleSet {
             let [a, b, c, d] = peer.to_be_bytes();
             [a, b, c, d, port[0], port[1], protocol, kind, port_prefix_len, *verdict as u8]
         });
-        hash(&bytes.collect::<Vec<_>>())
+        let mut bytes: Vec<u8> = bytes.collect();
+        for (cidr, entry) in &self.blocks {
+            let key = cidr_key(*cidr);
+            bytes.extend(key.address.0);
+            bytes.extend([key.prefix_len, entry.outside, entry.mesh].into_iter().flat_map(u32::to_be_bytes));
+        }
+        hash(&bytes)
     }
 }
 
@@ -109,34 +152,48 @@ impl RuleSets {
         *self.ids.get(rule_set).expect("`assign` was called with all rule sets")
     }
 
-    /// Returns the rules of all sets in use, for the `POLICY` map.
-    pub(super) fn entries(&self) -> BTreeMap<PolicyKey, PolicyEntry> {
+    /// Returns the rules of all sets in use.
+    pub(super) fn entries(&self) -> RuleMaps {
         let entries = self.ids.iter().flat_map(|(rule_set, set)| {
             rule_set.rules.iter().map(|(key, verdict)| {
                 let entry = PolicyEntry { verdict: *verdict as u8, reserved: [0; 3] };
                 (PolicyKey { set: *set, ..*key }, entry)
             })
         });
-        entries.collect()
+        let blocks = self.ids.iter().flat_map(|(rule_set, set)| {
+            rule_set.blocks.iter().map(|(cidr, entry)| (BlockKey::new(*set, cidr_key(*cidr)), *entry))
+        });
+        (entries.collect(), blocks.collect())
     }
 }
 
-/// Returns the largest rule sets, if `rule_sets` together have more than `limit` rules.
+/// Returns the rule sets that are left out, if all together need more than `limit` entries of a map.
+///
+/// Each set comes with the namespace of its pods. Namespaces that need less come first, and there the smaller sets. So a
+/// namespace loses nothing unless it needs more than its share.
 pub(super) fn without_room<'a>(
-    rule_sets: impl Iterator<Item = &'a RuleSet> + Clone,
+    rule_sets: &[(&str, &'a RuleSet)],
+    size: impl Fn(&RuleSet) -> usize,
     limit: usize,
 ) -> BTreeSet<&'a RuleSet> {
-    if rule_sets.clone().map(RuleSet::len).sum::<usize>() <= limit {
+    if rule_sets.iter().map(|(_, rule_set)| size(rule_set)).sum::<usize>() <= limit {
         return BTreeSet::new();
     }
-    let mut room = limit;
-    let by_len: BTreeSet<_> = rule_sets.map(|rule_set| (rule_set.len(), rule_set)).collect();
-    let without_room = by_len.into_iter().skip_while(|(len, _)| {
-        let fits = *len <= room;
-        room -= if fits { *len } else { 0 };
-        fits
-    });
-    without_room.map(|(_, rule_set)| rule_set).collect()
+    let mut by_namespace = BTreeMap::<_, BTreeSet<_>>::new();
+    for (namespace, rule_set) in rule_sets {
+        by_namespace.entry(*namespace).or_default().insert((size(rule_set), *rule_set));
+    }
+    let mut by_need: Vec<_> = by_namespace.into_values().collect();
+    by_need.sort_by_cached_key(|rule_sets| rule_sets.iter().map(|(size, _)| size).sum::<usize>());
+    let (mut room, mut with_room, mut without_room) = (limit, BTreeSet::new(), BTreeSet::new());
+    for (size, rule_set) in by_need.into_iter().flatten() {
+        if size > room && !with_room.contains(rule_set) {
+            without_room.insert(rule_set);
+        } else if with_room.insert(rule_set) {
+            room -= size;
+        }
+    }
+    without_room
 }
 
 /// FNV-1a with 64 bits, folded to 32 bits with XOR (RFC 9923).

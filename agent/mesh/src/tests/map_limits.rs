@@ -15,13 +15,15 @@ const PODS: [&str; 3] = ["10.1.1.10", "10.1.1.11", "10.1.1.12"];
 
 /// A mesh with three pods, each with its own label `app`.
 fn mesh_within(limits: MapLimits) -> Mesh {
+    mesh_of(["shop"; 3], limits)
+}
+
+fn mesh_of(namespaces: [&str; 3], limits: MapLimits) -> Mesh {
+    let name = |index: u16| format!("{}/p{index}", namespaces[usize::from(index)]);
     let identities = (0..3).map(|index| identity_record("a", index, &[("app", &format!("p{index}"))]));
-    let pods = (0..3).map(|index| pod(&format!("shop/p{index}"), identity("a", index)));
+    let pods = (0..3).map(|index| pod(&name(index), identity("a", index.into())));
     let mut mesh = mesh_with_nodes(identities.chain(pods)).with_limits(limits);
-    let endpoints = PODS
-        .iter()
-        .zip(0..)
-        .map(|(address, index)| (ip(address), endpoint(&format!("shop/p{index}"), index)));
+    let endpoints = PODS.iter().zip(0..).map(|(address, index)| (ip(address), endpoint(&name(index), index)));
     mesh.set_endpoints(endpoints.collect());
     mesh
 }
@@ -63,9 +65,9 @@ fn large_policies_do_not_take_the_room_of_small_ones() {
     let cidrs = MapLimits { cidrs: 20, ..MapLimits::NONE };
     for (limits, large, full) in [
         // More rules than the map has entries.
-        (rules, egress("p0", 50, 3), FullMap { name: "policy", size: 100 }),
+        (rules, egress("p0", 1, 150), FullMap { name: "policy", size: 100 }),
         // More rules than the others leave.
-        (rules, egress("p0", 33, 3), FullMap { name: "policy", size: 100 }),
+        (rules, egress("p0", 1, 99), FullMap { name: "policy", size: 100 }),
         // A quarter of the map is for CIDRs of nodes.
         (cidrs, egress("p0", 16, 1), FullMap { name: "cidrs", size: 20 }),
     ] {
@@ -76,13 +78,13 @@ fn large_policies_do_not_take_the_room_of_small_ones() {
         put(&mut mesh, &policy("shop/two", &egress("p2", 2, 2))).unwrap();
         let desired = mesh.desired();
         assert_eq!(blocked(&desired), [true, false, false], "{full:?}");
-        assert_eq!(desired.policy.len(), 6);
+        assert_eq!(desired.policy.len(), 4);
         let problem = Problem::PolicyWithoutRoom { policy: named("large"), map: full };
         assert_eq!(mesh.problems(), [problem]);
 
         put(&mut mesh, &policy("shop/large", &egress("p0", 3, 3))).unwrap();
         let desired = mesh.desired();
-        assert_eq!((blocked(&desired), desired.policy.len()), ([false; 3], 15));
+        assert_eq!((blocked(&desired), desired.policy.len()), ([false; 3], 7));
         assert_eq!(mesh.problems(), []);
     }
 }
@@ -94,6 +96,44 @@ fn policies_share_the_room_for_a_cidr() {
         put(&mut mesh, &policy(&format!("shop/p{index}"), &egress(&format!("p{index}"), 15, 1))).unwrap();
     }
     assert_eq!(blocked(&mesh.desired()), [false; 3]);
+}
+
+#[test]
+fn the_cidrs_of_a_namespace_do_not_change_the_rules_of_another() {
+    let with_peers = |mut policy: Policy, ranges: Vec<String>| {
+        let peer = |range: &String| PolicyPeer::Addresses {
+            range: range.parse().unwrap(),
+            except: Vec::new(),
+            mesh: true,
+        };
+        policy.egress.as_mut().unwrap()[0].peers = Some(ranges.iter().map(peer).collect());
+        policy
+    };
+    let mut mesh =
+        mesh_of(["shop", "aaa", "aaa"], MapLimits { policy: 1 << 18, cidrs: 1 << 16, ..MapLimits::NONE });
+    put(&mut mesh, &policy("shop/out", &with_peers(egress("p0", 0, 60), vec!["0.0.0.0/0".to_owned()])))
+        .unwrap();
+    let before = mesh.desired();
+    let blocks = (0..5000).map(|number| format!("100.{}.{}.0/24", number / 256, number % 256));
+    put(&mut mesh, &policy("aaa/many", &with_peers(egress("p1", 0, 10), blocks.collect()))).unwrap();
+    let after = mesh.desired();
+    assert_eq!((blocked(&after), mesh.problems()), ([false; 3], Vec::new()));
+    assert_eq!(after.endpoints[&address(PODS[0])], before.endpoints[&address(PODS[0])]);
+    assert_eq!(after.policy.len(), before.policy.len() + 10);
+}
+
+#[test]
+fn many_small_policies_of_a_namespace_count_like_a_large_one() {
+    for (limits, [large, one, two]) in [
+        (MapLimits { policy: 100, ..MapLimits::NONE }, [(1, 45), (1, 30), (1, 31)]),
+        (MapLimits { cidrs: 136, ..MapLimits::NONE }, [(45, 1), (30, 1), (31, 1)]),
+    ] {
+        let mut mesh = mesh_of(["shop", "aaa", "aaa"], limits);
+        put(&mut mesh, &policy("shop/large", &egress("p0", large.0, large.1))).unwrap();
+        put(&mut mesh, &policy("aaa/one", &egress("p1", one.0, one.1))).unwrap();
+        put(&mut mesh, &policy("aaa/two", &egress("p2", two.0, two.1))).unwrap();
+        assert_eq!(blocked(&mesh.desired()), [false, false, true]);
+    }
 }
 
 /// A service with this number of ports, external IPs and backends.

@@ -65,6 +65,7 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
                     })
                     .collect(),
                 ip_blocks: BTreeMap::new(),
+                routers: BTreeMap::new(),
                 nodes: nodes
                     .iter()
                     .map(|(number, moved)| {

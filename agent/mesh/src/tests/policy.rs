@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{
-    Address, CidrKey, Endpoint, IpcacheEntry, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict,
+    Address, BlockEntry, CidrKey, Endpoint, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict,
     identity as reserved,
 };
 use landbridge_kvstore_schema::{
@@ -174,10 +174,7 @@ fn identity_at(desired: &MapContents, address: IpAddr) -> u32 {
 }
 
 /// The entry with the longest prefix around an address.
-pub(crate) fn longest_match(
-    cidrs: &BTreeMap<CidrKey, IpcacheEntry>,
-    address: &Address,
-) -> Option<IpcacheEntry> {
+pub(crate) fn longest_match<V: Copy>(cidrs: &BTreeMap<CidrKey, V>, address: &Address) -> Option<V> {
     let bits = |address: &Address| u128::from_be_bytes(address.0);
     let covers = |key: &CidrKey| {
         (bits(address) ^ bits(&key.address)).checked_shr(128 - key.prefix_len).unwrap_or_default() == 0
@@ -281,6 +278,13 @@ pub(crate) fn naive_allows(rules: &[&[PolicyRule]], peer: Peer, protocol: u8, po
     !denies.is_empty() && !denies.contains(&true)
 }
 
+/// The entry of `IP_BLOCKS` that the programs find.
+pub(crate) fn block_around(maps: &MapContents, set: PolicySet, address: &Address) -> BlockEntry {
+    let of_set = maps.ip_blocks.iter().filter(|(key, _)| key.set == set);
+    let of_set = of_set.map(|(key, entry)| (key.range(), *entry)).collect();
+    longest_match(&of_set, maps.routers.get(address).unwrap_or(address)).unwrap_or_default()
+}
+
 /// The verdict of the `POLICY` map on a peer outside of all CIDRs.
 fn map_allows(desired: &MapContents, set: PolicySet, peer: u32, protocol: u8, port: u16) -> bool {
     let nowhere = ip("198.18.0.1");
@@ -299,9 +303,12 @@ pub(crate) fn map_allows_at(
         return true;
     }
     let is_allocated = (reserved::FIRST_ALLOCATED..=reserved::MAX).contains(&peer);
-    let is_outside = peer == reserved::WORLD || peer > reserved::MAX;
-    let block = longest_match(&desired.ip_blocks, &address.into());
-    let block = block.map(|entry| entry.identity).filter(|_| !is_outside);
+    let BlockEntry { outside, mesh } = block_around(desired, set, &address.into());
+    let (peer, block) = match peer {
+        reserved::WORLD => (peer, None),
+        reserved::FIRST_LOCAL.. => (reserved::FIRST_LOCAL, Some(outside)),
+        _ => (peer, Some(mesh)),
+    };
     let is_unknown = is_allocated && !desired.policy.contains_key(&PolicyKey::known(peer));
     let unknown = is_unknown.then_some(reserved::FIRST_UNKNOWN_POD + (peer >> 16));
     let matching = desired.policy.iter().filter(|(key, _)| {
@@ -505,17 +512,12 @@ proptest! {
             let sides = (peer.identity(content), peer.address());
             map_allows_at(content, content.endpoints[pod].egress, sides, 6, 80)
         };
-        let is_taken_over = |pod: &Address| {
-            let mut others = desired.endpoints.iter().filter(|(other, _)| *other != pod);
-            others.any(|(_, other)| other.egress == actual.endpoints[pod].egress)
-        };
         let in_mesh = [Peer::Pod("b", 0, (None, None)), Peer::UnknownPod("b"), Peer::RemoteNode, Peer::Host];
         let peers = OUTSIDE.map(|address| Peer::Outside(ip(address))).into_iter().chain(in_mesh);
         let pairs = desired.endpoints.keys().flat_map(|pod| peers.clone().map(move |peer| (pod, peer)));
         let unchanged: Vec<(&Address, Peer, bool)> = pairs
             .map(|(pod, peer)| (pod, peer, allows(&actual, pod, peer)))
             .filter(|(pod, peer, allowed)| *allowed == allows(&desired, pod, *peer))
-            .filter(|(pod, _, allowed)| !(*allowed && is_taken_over(pod)))
             .collect();
         let mut content = actual.clone();
         // First without deletions in some cases, then with deletions.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use landbridge_bpf_maps::{
-    Address, Direction, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, PolicySet, Reason,
-    ServiceKey,
+    Address, BlockEntry, Direction, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, PolicySet,
+    Reason, ServiceKey,
 };
 use landbridge_bpf_verdict::{Flow, Ipcache, Rules};
 use landbridge_kvstore_schema::{
@@ -16,8 +16,8 @@ use proptest::prelude::*;
 
 use super::fixture::*;
 use super::policy::{
-    IDENTITIES, OUTSIDE, Peer, PodLabels, any_labels, any_policy, full_labels, longest_match, mesh_with,
-    naive_allows, naive_selects, pairs,
+    IDENTITIES, OUTSIDE, Peer, PodLabels, any_labels, any_policy, block_around, full_labels, longest_match,
+    mesh_with, naive_allows, naive_selects, pairs,
 };
 use crate::{
     Arrival, Departure, Destination, FirstPacket, LiveMaps, MapContents, Mesh, MissingPeer, MissingRule,
@@ -45,8 +45,8 @@ impl Ipcache for MapContents {
         self.nodes.get(&number).copied()
     }
 
-    fn block_around_peer(&self, flow: &Flow, direction: Direction) -> u32 {
-        longest_match(&self.ip_blocks, flow.peer_address(direction)).map_or(0, |entry| entry.identity)
+    fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
+        block_around(self, set, flow.peer_address(direction))
     }
 }
 

@@ -5,7 +5,8 @@ use std::cell::Cell;
 use landbridge_agent_mesh::{LiveMaps, ServiceSpec};
 use landbridge_bpf_loader::{DatapathError, DatapathMaps, MapError};
 use landbridge_bpf_maps::{
-    Address, Direction, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, ServiceKey,
+    Address, BlockEntry, Direction, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, PolicySet,
+    ServiceKey,
 };
 use landbridge_bpf_verdict::{Flow, Ipcache, Rules};
 
@@ -53,9 +54,8 @@ impl Ipcache for KernelMaps<'_> {
         self.read(self.maps.find_node(number))
     }
 
-    fn block_around_peer(&self, flow: &Flow, direction: Direction) -> u32 {
-        let block = self.read(self.maps.find_ip_block(flow.peer_address(direction)));
-        block.map_or(0, |entry| entry.identity)
+    fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
+        self.read(self.maps.find_ip_block(set, flow.peer_address(direction))).unwrap_or_default()
     }
 }
 

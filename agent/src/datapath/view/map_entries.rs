@@ -18,7 +18,7 @@ use landbridge_bpf_maps::{
 };
 use landbridge_kvstore_schema::{IpPrefix, NamespacedName};
 
-use self::names::{CidrNames, Names, peer, ports};
+use self::names::{CidrNames, Names, peers, ports};
 use super::{NodeState, QueryError};
 use crate::datapath::view::protocol::protocol_name;
 
@@ -166,12 +166,14 @@ impl NodeState<'_> {
                 {
                     let Some(rule) = live.find_rule(key)? else { continue };
                     let is_denial = rule.verdict == PolicyVerdict::Deny as u8;
-                    rules.add(|| Rule {
-                        verdict: if is_denial { "deny" } else { "allow" }.to_owned(),
-                        peer: peer(self.mesh, &ranges, key),
-                        peer_id: key.peer,
-                        ports: ports(key),
-                    });
+                    for peer in peers(self.mesh, &ranges, key) {
+                        rules.add(|| Rule {
+                            verdict: if is_denial { "deny" } else { "allow" }.to_owned(),
+                            peer,
+                            peer_id: key.peer,
+                            ports: ports(key),
+                        });
+                    }
                 }
                 left -= rules.entries.len();
                 omitted += rules.omitted;

@@ -46,6 +46,7 @@ impl Maps {
             ipcache: datapath.ipcache().entries()?,
             cidrs: datapath.cidrs().entries()?,
             ip_blocks: datapath.ip_blocks().entries()?,
+            routers: datapath.routers().entries()?,
             nodes: datapath.nodes().entries()?,
             endpoints: datapath.endpoints().entries()?,
             policy: datapath.policy().entries()?,
@@ -156,7 +157,7 @@ impl Maps {
     pub(super) fn usage(&self) -> Vec<MapUsage> {
         let sizes =
             if self.failed_growth.is_some() { self.datapath.reserved() } else { self.datapath.sizes() };
-        let MapContents { ipcache, cidrs, ip_blocks, nodes: _, endpoints, policy, sources, services } =
+        let MapContents { ipcache, cidrs, ip_blocks, endpoints, policy, sources, services, .. } =
             &self.actual;
         let (backends, tables) = self.datapath.used_by_services();
         let usage = [
@@ -183,7 +184,7 @@ fn len(len: usize) -> u32 {
 /// Returns whether a policy is incomplete without this write: entries of its set, and the CIDRs of its rules.
 const fn is_policy_write(write: &MapWrite) -> bool {
     match write {
-        MapWrite::UpsertPolicy(..) | MapWrite::UpsertIpBlock(..) => true,
+        MapWrite::UpsertPolicy(..) | MapWrite::UpsertIpBlock(..) | MapWrite::UpsertRouter(..) => true,
         MapWrite::UpsertCidr(_, entry) => entry.identity >= identity::FIRST_LOCAL,
         _ => false,
     }
@@ -198,7 +199,10 @@ fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapW
     let mut outcome = Outcome::default();
     let mut is_policy_complete = true;
     for writes in writes.chunk_by(|a, b| discriminant(a) == discriminant(b)) {
-        let needs_policy = matches!(writes[0], MapWrite::UpsertEndpoint(..) | MapWrite::DeletePolicy(_));
+        let needs_policy = matches!(
+            writes[0],
+            MapWrite::UpsertEndpoint(..) | MapWrite::DeletePolicy(_) | MapWrite::DeleteIpBlock(_)
+        );
         if needs_policy && !is_policy_complete {
             outcome.failed += writes.len();
             continue;
@@ -225,9 +229,9 @@ fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapW
 /// Executes writes of one kind with few system calls. Returns how many succeeded, counted from the first.
 fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
     use MapWrite::{
-        ClearNode, DeleteCidr, DeleteEndpoint, DeleteIpBlock, DeleteIpcache, DeletePolicy, DeleteSource,
-        InsertSource, RemoveService, SetNode, SetService, UpsertCidr, UpsertEndpoint, UpsertIpBlock,
-        UpsertIpcache, UpsertPolicy,
+        ClearNode, DeleteCidr, DeleteEndpoint, DeleteIpBlock, DeleteIpcache, DeletePolicy, DeleteRouter,
+        DeleteSource, InsertSource, RemoveService, SetNode, SetService, UpsertCidr, UpsertEndpoint,
+        UpsertIpBlock, UpsertIpcache, UpsertPolicy, UpsertRouter,
     };
     /// The fields of all writes of one kind.
     macro_rules! all {
@@ -250,6 +254,8 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
         UpsertEndpoint(..) => {
             tables.endpoints().upsert_all(&all!(UpsertEndpoint(key, entry)).collect::<Vec<_>>())
         }
+        UpsertRouter(..) => tables.routers().upsert_all(&all!(UpsertRouter(key, entry)).collect::<Vec<_>>()),
+        DeleteRouter(_) => tables.routers().remove_all(&all!(DeleteRouter(key)).collect::<Vec<_>>()),
         DeleteCidr(_) => tables.cidrs().remove_all(&all!(DeleteCidr(key)).collect::<Vec<_>>()),
         DeleteIpBlock(_) => tables.ip_blocks().remove_all(&all!(DeleteIpBlock(key)).collect::<Vec<_>>()),
         DeleteIpcache(_) => tables.ipcache().remove_all(&all!(DeleteIpcache(key)).collect::<Vec<_>>()),
@@ -278,6 +284,8 @@ fn execute(tables: &mut DatapathMaps, write: &MapWrite) -> Result<(), MapError> 
         MapWrite::DeleteCidr(key) => tables.cidrs().remove(key).map(drop),
         MapWrite::UpsertIpBlock(key, entry) => tables.ip_blocks().upsert(key, entry),
         MapWrite::DeleteIpBlock(key) => tables.ip_blocks().remove(key).map(drop),
+        MapWrite::UpsertRouter(router, node) => tables.routers().upsert(router, node),
+        MapWrite::DeleteRouter(router) => tables.routers().remove(router).map(drop),
         MapWrite::UpsertIpcache(address, entry) => tables.ipcache().upsert(address, entry),
         MapWrite::DeleteIpcache(address) => tables.ipcache().remove(address).map(drop),
         MapWrite::UpsertPolicy(key, entry) => tables.policy().upsert(key, entry),

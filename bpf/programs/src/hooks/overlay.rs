@@ -1,7 +1,9 @@
 //! Programs at the tunnel interface. The VNI of a packet is the identity of its sender.
 
 use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
-use landbridge_bpf_maps::{Address, Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity};
+use landbridge_bpf_maps::{
+    Address, Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity,
+};
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, icmp_error::IcmpError};
 
 use crate::config::{is_masquerading, is_of_this_node, overlay_interface};

@@ -70,7 +70,13 @@ fn dnat(ctx: &TcContext) -> Outcome {
         found => Some(found.or_drop(OUT)?),
     };
     let Some(has_receiver) = has_receiver else {
-        return Ok(drop_with_error(ctx, &flow, sender, IcmpError::PortUnreachable, Reason::NO_SERVICE_BACKEND));
+        return Ok(drop_with_error(
+            ctx,
+            &flow,
+            sender,
+            IcmpError::PortUnreachable,
+            Reason::NO_SERVICE_BACKEND,
+        ));
     };
     if has_receiver {
         if let Some(error) =

@@ -19,15 +19,15 @@ use aya_ebpf::{
     programs::{SockAddrContext, SockContext},
 };
 use landbridge_bpf_maps::{
-    Address, Direction, Reason, ServiceKey, SocketPoint,
-    SocketTranslation, UdpPeerKey,
+    Address, Direction, Reason, ServiceKey, SocketPoint, SocketTranslation, UdpPeerKey,
 };
 use landbridge_bpf_verdict::packet::protocol;
 
 use crate::config::{has_socket_errors, is_for_host_sockets_only, namespace};
 use crate::packet::events::{trace_socket, wants_arrivals};
 use crate::services::sockets::{
-    connect_translation, find_session, forget_connect, forget_sessions, forget_udp_peer, store_connect, store_udp_peer, udp_peer,
+    connect_translation, find_session, forget_connect, forget_sessions, forget_udp_peer, store_connect,
+    store_udp_peer, udp_peer,
 };
 use crate::services::{find_service, has_backend_of, select_backend};
 use crate::state::metrics::count;
@@ -126,19 +126,24 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     let namespace = unsafe {
         if (*service).affinity_seconds > 0 { bpf_get_netns_cookie(ctx.sock_addr.cast()) } else { 0 }
     };
-    let mut translation =
-        SocketTranslation { service: called.address, service_port: called.port, ..SocketTranslation::default() };
+    let mut translation = SocketTranslation {
+        service: called.address,
+        service_port: called.port,
+        ..SocketTranslation::default()
+    };
     let is_message = !connects && protocol == protocol::UDP;
     let session = if is_message { find_session(cookie, &mut translation) as u16 } else { 0 };
     // Session affinity has its own rules. Each message has to renew it.
     // SAFETY: the kernel keeps the service's entry while the program runs.
-    let may_stay = is_message && unsafe { (*service).affinity_seconds } == 0 && !translation.backend.is_none();
+    let may_stay =
+        is_message && unsafe { (*service).affinity_seconds } == 0 && !translation.backend.is_none();
     if !may_stay || has_backend_of(service, &translation) == 0 {
         // Messages without a session go to the same backend while the backends stay the same.
         let number = if connects { random } else { (cookie.wrapping_mul(SPREAD) >> 32) as u32 };
         let chosen = select_backend(&key, service, namespace, number, !connects);
         // An IPv4 socket cannot connect to an IPv6 address.
-        let Some(chosen) = chosen.filter(|chosen| family == Family::V6 || chosen.address.ipv4().is_some()) else {
+        let Some(chosen) = chosen.filter(|chosen| family == Family::V6 || chosen.address.ipv4().is_some())
+        else {
             if connects && protocol == protocol::UDP && is_of_pod() {
                 // Senders connect once. Its packets are refused until the service has a backend.
                 forget_connect(cookie);
@@ -166,7 +171,8 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     if is_changed {
         trace_socket(ctx.sock_addr, cookie, SocketPoint::AfterForward, protocol, &translation);
     }
-    SocketAddress { address: translation.backend, port: translation.backend_port }.write(ctx.sock_addr, family);
+    SocketAddress { address: translation.backend, port: translation.backend_port }
+        .write(ctx.sock_addr, family);
     PROCEED
 }
 
@@ -202,7 +208,8 @@ fn reverse_translate(ctx: &SockAddrContext, family: Family, is_message: bool) ->
     // SAFETY: the helper takes the context.
     let socket = unsafe { bpf_get_socket_cookie(ctx.sock_addr.cast()) };
     if is_message {
-        if let Some(translation) = udp_peer(&UdpPeerKey::backend(socket, shown.address, shown.port)).copied() {
+        if let Some(translation) = udp_peer(&UdpPeerKey::backend(socket, shown.address, shown.port)).copied()
+        {
             show_service(ctx, family, socket, &translation, is_message);
             return PROCEED;
         }

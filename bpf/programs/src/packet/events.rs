@@ -15,8 +15,8 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use landbridge_bpf_maps::{
-    Address, Direction, Event, EventBudget, EventControl, EventKind, Reason, ServiceFlow, SocketEvent, SocketPoint,
-    SocketTranslation, TracePoint,
+    Address, Direction, Event, EventBudget, EventControl, EventKind, Reason, ServiceFlow, SocketEvent,
+    SocketPoint, SocketTranslation, TracePoint,
 };
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, budget, packet::tcp};
 
@@ -194,7 +194,9 @@ pub fn trace_translation(flow: &Flow, backend: &ServiceFlow) {
 #[inline(never)]
 pub extern "C" fn emit_translation_event(flow: *const Flow, backend: *const ServiceFlow) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (Some(flow), Some(backend)) = (unsafe { flow.as_ref() }, unsafe { backend.as_ref() }) else { return 0 };
+    let (Some(flow), Some(backend)) = (unsafe { flow.as_ref() }, unsafe { backend.as_ref() }) else {
+        return 0;
+    };
     // SAFETY: the helper only reads the clock.
     let time = unsafe { bpf_ktime_get_ns() };
     let Some(mut record) = reserve::<SocketEvent>(EventKind::Socket as u8, time) else { return 0 };

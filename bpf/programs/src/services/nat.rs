@@ -15,8 +15,8 @@ use landbridge_bpf_verdict::{
     packet::protocol,
     selection::{Request, Services},
     service_nat::{
-        self, Candidate, Direct, connection_key, direct_reply_key, entry_of, hairpin_address, is_hairpin_reply, reply_key,
-        request_key, service_key,
+        self, Candidate, Direct, connection_key, direct_reply_key, entry_of, hairpin_address,
+        is_hairpin_reply, reply_key, request_key, service_key,
     },
     stack::reloaded,
 };
@@ -24,7 +24,9 @@ use landbridge_bpf_verdict::{
 use crate::packet::events::trace_translation;
 use crate::packet::rewrite::{End, rewrite, rewrite_sender};
 use crate::services::sockets::{called_service, translation_of_sender};
-use crate::services::{Maps as ServiceMaps, advance_turn, find_service, has_backend_of, is_allowed_source, is_service};
+use crate::services::{
+    Maps as ServiceMaps, advance_turn, find_service, has_backend_of, is_allowed_source, is_service,
+};
 use crate::state::connections::track_reply;
 use crate::state::owners::Slot;
 use crate::state::service_flows::forget_service_flow_global;
@@ -79,7 +81,8 @@ pub fn is_for_service(flow: &mut Flow, client: Client) -> bool {
 /// ports of a fragment.
 #[inline(always)]
 pub fn has_lost_backend(ctx: &TcContext, flow: &mut Flow, sender: &Endpoint) -> bool {
-    flow.policy_protocol == protocol::UDP && has_lost_backend_global(ctx.skb.skb, flow, sender.tag().into()) != 0
+    flow.policy_protocol == protocol::UDP
+        && has_lost_backend_global(ctx.skb.skb, flow, sender.tag().into()) != 0
 }
 
 /// Returns the receiver of a packet in `receiver`: the backend of a service, the sending pod itself, or the destination with
@@ -88,7 +91,12 @@ pub fn has_lost_backend(ctx: &TcContext, flow: &mut Flow, sender: &Endpoint) -> 
 /// # Errors
 /// The drop reason.
 #[inline(always)]
-pub fn find_backend(ctx: &TcContext, flow: &mut Flow, client: Client, receiver: &mut ServiceFlow) -> Result<bool, Reason> {
+pub fn find_backend(
+    ctx: &TcContext,
+    flow: &mut Flow,
+    client: Client,
+    receiver: &mut ServiceFlow,
+) -> Result<bool, Reason> {
     let mut number = find_backend_global(ctx.skb.skb, flow, client.0, receiver);
     if number == NEW {
         number = assign_backend_global(ctx.skb.skb, flow, client.0, receiver);
@@ -130,7 +138,12 @@ pub fn dnat_to(ctx: &TcContext, flow: &mut Flow, receiver: &mut ServiceFlow) -> 
 /// Replaces the client's port by its alias, or the reverse, if the connection has one. Overwrites the address in `entry`,
 /// because the stack has no room for a copy.
 #[inline(always)]
-fn rewrite_client_port(ctx: &TcContext, flow: &mut Flow, client: End, entry: &mut ServiceFlow) -> Result<(), Reason> {
+fn rewrite_client_port(
+    ctx: &TcContext,
+    flow: &mut Flow,
+    client: End,
+    entry: &mut ServiceFlow,
+) -> Result<(), Reason> {
     if entry.client_port == ServiceFlow::SAME_PORT {
         return Ok(());
     }
@@ -232,7 +245,12 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
 
 /// Returns the service with a key, see [`find_service`], or else the one that the socket of a pod's packet has called.
 #[inline(always)]
-fn find_called(skb: *mut __sk_buff, flow: &Flow, client: Client, key: &mut ServiceKey) -> Option<*mut ServiceEntry> {
+fn find_called(
+    skb: *mut __sk_buff,
+    flow: &Flow,
+    client: Client,
+    key: &mut ServiceKey,
+) -> Option<*mut ServiceEntry> {
     find_service(key).or_else(|| {
         let has_socket = client.is_pod() && key_of_socket_global(skb, flow, key) != 0;
         if has_socket { find_service(key) } else { None }
@@ -255,7 +273,12 @@ pub extern "C" fn key_of_socket_global(skb: *mut __sk_buff, flow: *const Flow, k
 /// Each packet is checked against the allowed sources, so that a change of them ends running connections.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn find_backend_global(skb: *mut __sk_buff, flow: *mut Flow, client: u32, receiver: *mut ServiceFlow) -> u64 {
+pub extern "C" fn find_backend_global(
+    skb: *mut __sk_buff,
+    flow: *mut Flow,
+    client: u32,
+    receiver: *mut ServiceFlow,
+) -> u64 {
     let client = Client(client);
     // SAFETY: null or valid (see `tables`), and not aliased.
     let (Some(flow), Some(found)) = (unsafe { flow.as_mut() }, unsafe { receiver.as_mut() }) else {
@@ -292,7 +315,12 @@ pub extern "C" fn find_backend_global(skb: *mut __sk_buff, flow: *mut Flow, clie
 /// See [`find_backend`]: for new connections.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn assign_backend_global(skb: *mut __sk_buff, flow: *const Flow, client: u32, receiver: *mut ServiceFlow) -> u64 {
+pub extern "C" fn assign_backend_global(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    client: u32,
+    receiver: *mut ServiceFlow,
+) -> u64 {
     let client = Client(client);
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
     let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
@@ -436,7 +464,11 @@ pub extern "C" fn own_service_flow_global(flow: *const Flow, client: u32, entry:
 /// See [`service_nat::store_service_flow`]. Returns 0 if the map is full.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn store_service_flow_global(flow: *const Flow, client: u32, entry: *const ServiceFlow) -> u64 {
+pub extern "C" fn store_service_flow_global(
+    flow: *const Flow,
+    client: u32,
+    entry: *const ServiceFlow,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let (Some(flow), Some(entry)) = (unsafe { flow.as_ref() }, unsafe { entry.as_ref() }) else { return 0 };
     let flow_key = request_key(flow, Client(client).tag());

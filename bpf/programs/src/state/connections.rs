@@ -369,7 +369,9 @@ pub extern "C" fn create_connection_global(
     let Some(Found { group, fingerprint, slot, .. }) = Found::of(found) else { return 0 };
     let Some(slots) = Slots::of(group) else { return 0 };
     let entry = new_entry(key.protocol, peer, flags, now);
-    let Some(before) = connection_table::insert(&slots, slot, key, fingerprint, &entry, now) else { return 0 };
+    let Some(before) = connection_table::insert(&slots, slot, key, fingerprint, &entry, now) else {
+        return 0;
+    };
     if connection_table::has_evicted(before, fingerprint, now) {
         count_no_room(LruMap::Connections);
     }

@@ -6,7 +6,9 @@ use aya_ebpf::{
     helpers::{bpf_get_prandom_u32, bpf_ktime_get_ns},
     macros::btf_map,
 };
-use landbridge_bpf_maps::{Address, ConnectionKey, Direction, LruMap, MasqueradeEntry, MasqueradeKey, Reason};
+use landbridge_bpf_maps::{
+    Address, ConnectionKey, Direction, LruMap, MasqueradeEntry, MasqueradeKey, Reason,
+};
 use landbridge_bpf_verdict::{
     Flow, Fragment, Fragments, MasqueradeMappings,
     conntrack::to_nanoseconds,

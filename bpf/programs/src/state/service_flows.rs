@@ -82,7 +82,10 @@ pub extern "C" fn alias_global(flow_key: *const ServiceFlowKey, attempt: u32) ->
 /// See [`ServiceFlows::is_reply_entry_free`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn is_reply_entry_free_global(flow_key: *const ServiceFlowKey, entry: *const ServiceFlow) -> u64 {
+pub extern "C" fn is_reply_entry_free_global(
+    flow_key: *const ServiceFlowKey,
+    entry: *const ServiceFlow,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() }) else {
         return 0;
@@ -124,4 +127,3 @@ pub extern "C" fn forget_service_flow_global(connection: *const ConnectionKey) -
     let Some(connection) = (unsafe { connection.as_ref() }) else { return 0 };
     u64::from(service_nat::forget_service_flow(&Maps, connection))
 }
-

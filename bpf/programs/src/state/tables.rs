@@ -9,8 +9,8 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Address, Direction, Endpoint, IpcacheEntry, IpcacheLine, NODES_LEN, NodeEntry, NodeNumber, PolicyEntry,
-    PolicyKey, Reason, identity,
+    Address, BlockEntry, BlockKey, Direction, Endpoint, IpcacheEntry, IpcacheLine, NODES_LEN, NodeEntry,
+    NodeNumber, PolicyEntry, PolicyKey, PolicySet, Reason, identity,
 };
 use landbridge_bpf_verdict::{
     Decision, Flow, Ipcache, PolicyQuery, Rules, decide, identity as addresses,
@@ -19,6 +19,13 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::cluster_shift;
+
+/// A [`BlockKey`] without its prefix length.
+#[repr(C)]
+struct Block {
+    set: PolicySet,
+    address: Address,
+}
 
 // The loader sets the sizes.
 #[btf_map]
@@ -29,7 +36,10 @@ static IPCACHE_REST: HashMap<Address, IpcacheEntry, { 1 << 19 }, { BPF_F_NO_PREA
 #[btf_map]
 static CIDRS: LpmTrie<Address, IpcacheEntry, { 1 << 16 }> = LpmTrie::new();
 #[btf_map]
-static IP_BLOCKS: LpmTrie<Address, IpcacheEntry, { 1 << 16 }> = LpmTrie::new();
+static IP_BLOCKS: LpmTrie<Block, BlockEntry, { 1 << 16 }> = LpmTrie::new();
+#[btf_map]
+static ROUTERS: HashMap<Address, Address, { NODES_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> =
+    HashMap::new();
 #[btf_map]
 static NODES: Array<NodeEntry, { NODES_LEN as usize }> = Array::new();
 #[btf_map]
@@ -68,9 +78,13 @@ impl Ipcache for Maps {
     }
 
     #[inline(always)]
-    fn block_around_peer(&self, flow: &Flow, direction: Direction) -> u32 {
-        let key = Key::new(128, *flow.peer_address(direction));
-        IP_BLOCKS.get(&key).map_or(0, |entry| entry.identity)
+    fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
+        // Linux 6.1 accepts no key in the memory of an argument.
+        let peer = *flow.peer_address(direction);
+        // SAFETY: entries are replaced as a whole, and copied at once.
+        let address = unsafe { ROUTERS.get(peer) }.copied().unwrap_or(peer);
+        let key = Key::new(BlockKey::SET_BITS + 128, Block { set, address });
+        IP_BLOCKS.get(&key).copied().unwrap_or_default()
     }
 
     #[inline(always)]
@@ -141,7 +155,7 @@ pub extern "C" fn decide_global(query: *mut PolicyQuery, flow: *const Flow, dire
     };
     let is_ingress = direction == Direction::Ingress as u32;
     let direction = if is_ingress { Direction::Ingress } else { Direction::Egress };
-    match decide(&Maps, query, || Maps.block_around_peer(flow, direction)) {
+    match decide(&Maps, query, |set| Maps.block_around_peer(set, flow, direction)) {
         Decision::Allow => ALLOW,
         Decision::Deny => DENY,
         Decision::NoMatch => NO_MATCH,

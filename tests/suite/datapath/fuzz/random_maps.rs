@@ -5,9 +5,9 @@ use std::time::Duration;
 use fastrand::Rng;
 use landbridge_bpf_loader::Trial;
 use landbridge_bpf_loader::maps::{
-    Address, Algorithm, CidrKey, ConnectionEntry, ConnectionKey, Endpoint, FragmentKey, FragmentPorts,
-    IPV4_PREFIX_BITS, IpcacheEntry, KeyForms, NodeConfig, NodeEntry, NodeNumber, PeerKind, PolicyEntry,
-    PolicyKey, PolicySet, PolicyVerdict, ServiceKey, SourceKey, identity,
+    Address, Algorithm, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Endpoint, FragmentKey,
+    FragmentPorts, IPV4_PREFIX_BITS, IpcacheEntry, KeyForms, NodeConfig, NodeEntry, NodeNumber, PeerKind,
+    PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, ServiceKey, SourceKey, identity,
 };
 use landbridge_bpf_verdict::{conntrack::new_entry, tables::v4};
 
@@ -94,7 +94,8 @@ pub(super) fn any_interface(random: &mut Rng) -> u32 {
 }
 
 fn any_identity(random: &mut Rng) -> u32 {
-    match random.u8(..8) {
+    match random.u8(..9) {
+        8 => identity::FIRST_LOCAL + random.u32(..2),
         0 => identity::HOST,
         1 => identity::WORLD,
         2 => identity::REMOTE_NODE,
@@ -104,7 +105,7 @@ fn any_identity(random: &mut Rng) -> u32 {
     }
 }
 
-/// A random identity of a CIDR in `IP_BLOCKS`.
+/// A random number of a CIDR in `IP_BLOCKS`.
 fn any_block(random: &mut Rng) -> u32 {
     identity::FIRST_BLOCK + random.u32(..2)
 }
@@ -120,6 +121,41 @@ pub(super) fn any_port(random: &mut Rng) -> [u8; 2] {
 
 pub(super) fn any_protocol(random: &mut Rng) -> u8 {
     pick(random, &[6, 6, 6, 6, 17, 17, 17, 1, 58, 132, 47])
+}
+
+fn add_cidrs(random: &mut Rng, model: &mut Model) {
+    for (bits, address) in [
+        (IPV4_PREFIX_BITS, v4([0; 4])),
+        (IPV4_PREFIX_BITS + 8, v4([10, 0, 0, 0])),
+        (IPV4_PREFIX_BITS + 16, v4([10, 2, 0, 0])),
+        (IPV4_PREFIX_BITS + 24, v4([10, 2, 1, 0])),
+        (8, v6(0, 0)),
+        (64, v6(2, 0)),
+    ] {
+        if random.u8(..3) == 0 {
+            let key = CidrKey { prefix_len: bits, address: first_of(address, bits) };
+            let entry =
+                IpcacheEntry { identity: any_identity(random), node: NodeNumber(random.u32(..=NODES)) };
+            model.tables.prefixes.insert(key, entry);
+        }
+        if random.bool() {
+            let key = CidrKey { prefix_len: bits, address: first_of(address, bits) };
+            for set in [any_set(random), any_set(random), any_set(random)] {
+                let entry = BlockEntry { outside: any_block(random), mesh: any_block(random) };
+                model.tables.blocks.entry(set).or_default().insert(key, entry);
+            }
+        }
+        if random.u8(..8) == 0 {
+            model.tables.routers.insert(any_address(random), address);
+        }
+    }
+    for (bits, address) in [(IPV4_PREFIX_BITS + 16, v4([10, 96, 0, 0])), (64, v6(96, 0))] {
+        if random.bool() {
+            let key = CidrKey { prefix_len: bits, address: first_of(address, bits) };
+            let entry = IpcacheEntry { identity: identity::UNKNOWN, node: NodeNumber::NONE };
+            model.tables.prefixes.insert(key, entry);
+        }
+    }
 }
 
 /// Creates a model with random maps. `now` is the monotonic clock.
@@ -151,33 +187,7 @@ pub(super) fn random_model(random: &mut Rng, config: NodeConfig, now: Duration) 
             model.tables.addresses.insert(address, IpcacheEntry { identity: any_identity(random), node });
         }
     }
-    for (bits, address) in [
-        (IPV4_PREFIX_BITS, v4([0; 4])),
-        (IPV4_PREFIX_BITS + 8, v4([10, 0, 0, 0])),
-        (IPV4_PREFIX_BITS + 16, v4([10, 2, 0, 0])),
-        (IPV4_PREFIX_BITS + 24, v4([10, 2, 1, 0])),
-        (8, v6(0, 0)),
-        (64, v6(2, 0)),
-    ] {
-        if random.u8(..3) == 0 {
-            let key = CidrKey { prefix_len: bits, address: first_of(address, bits) };
-            let entry =
-                IpcacheEntry { identity: any_identity(random), node: NodeNumber(random.u32(..=NODES)) };
-            model.tables.prefixes.insert(key, entry);
-        }
-        if random.bool() {
-            let key = CidrKey { prefix_len: bits, address: first_of(address, bits) };
-            let entry = IpcacheEntry { identity: any_block(random), node: NodeNumber::NONE };
-            model.tables.blocks.insert(key, entry);
-        }
-    }
-    for (bits, address) in [(IPV4_PREFIX_BITS + 16, v4([10, 96, 0, 0])), (64, v6(96, 0))] {
-        if random.bool() {
-            let key = CidrKey { prefix_len: bits, address: first_of(address, bits) };
-            let entry = IpcacheEntry { identity: identity::UNKNOWN, node: NodeNumber::NONE };
-            model.tables.prefixes.insert(key, entry);
-        }
-    }
+    add_cidrs(random, &mut model);
     for number in 1..=NODES {
         if random.u8(..4) == 0 {
             continue;
@@ -321,8 +331,13 @@ pub(super) fn write(trial: &mut Trial, model: &Model) {
     for (prefix, entry) in &model.tables.prefixes {
         tables.cidrs().upsert(prefix, entry).unwrap();
     }
-    for (prefix, entry) in &model.tables.blocks {
-        tables.ip_blocks().upsert(prefix, entry).unwrap();
+    for (set, blocks) in &model.tables.blocks {
+        for (prefix, entry) in blocks {
+            tables.ip_blocks().upsert(&BlockKey::new(*set, *prefix), entry).unwrap();
+        }
+    }
+    for (router, node) in &model.tables.routers {
+        tables.routers().upsert(router, node).unwrap();
     }
     for (number, node) in &model.tables.nodes {
         tables.nodes().set(*number, *node).unwrap();
@@ -357,6 +372,9 @@ fn clear(trial: &mut Trial) {
     }
     for prefix in tables.ip_blocks().entries().unwrap().keys() {
         tables.ip_blocks().remove(prefix).unwrap();
+    }
+    for router in tables.routers().entries().unwrap().keys() {
+        tables.routers().remove(router).unwrap();
     }
     for number in 1..=NODES {
         tables.nodes().clear(NodeNumber(number)).unwrap();

@@ -1,8 +1,8 @@
-//! Computes the `CIDRS` and `IP_BLOCKS` maps. Most of their entries are those of nodes, of which a pass needs few.
+//! Computes the `CIDRS` and `ROUTERS` maps. Most of their entries are those of nodes, of which a pass needs few.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landbridge_bpf_maps::{CidrKey, IpcacheEntry};
+use landbridge_bpf_maps::{Address, CidrKey, IpcacheEntry};
 use landbridge_kvstore_schema::IpPrefix;
 
 use super::{Difference, NodeChange};
@@ -15,7 +15,10 @@ type Cidrs = BTreeMap<CidrKey, IpcacheEntry>;
 
 impl Mesh {
     /// Computes both maps with the entries of these nodes, after [`Mesh::endpoints_and_policy`].
-    pub(super) fn cidrs_and_blocks<'a>(&self, nodes: impl Iterator<Item = &'a MeshNode>) -> (Cidrs, Cidrs) {
+    pub(super) fn cidrs_and_routers<'a>(
+        &self,
+        nodes: impl Iterator<Item = &'a MeshNode>,
+    ) -> (Cidrs, BTreeMap<Address, Address>) {
         let nodes: Vec<_> = self.with_numbers(nodes).collect();
         let mut cidrs = self.last_pass.cidr_records.clone();
         cidrs.extend(nodes.iter().flat_map(|(number, node)| ipcache::pod_cidrs(*number, node)));
@@ -23,7 +26,7 @@ impl Mesh {
         ipcache::add_service_cidrs(&mut cidrs, &self.service_cidrs);
         // Nobody else answers at the other ports of an announced address.
         cidrs.extend(self.announced_keys().map(|key| (key, ipcache::UNUSED)));
-        (cidrs, self.policies.cidr_identities.blocks(nodes.into_iter()))
+        (cidrs, self.policies.cidr_identities.routers(nodes.into_iter().map(|(_, node)| node)))
     }
 
     fn announced_keys(&self) -> impl Iterator<Item = CidrKey> {
@@ -48,21 +51,23 @@ impl Mesh {
         keys.extend(changed.iter().flat_map(NodeChange::versions).flat_map(keys_of));
 
         let around_keys = keys.iter().filter_map(|key| topology.node_with(key.address.into()));
-        // Their router addresses may have another identity.
+        // Their router addresses may need an entry now, or no longer.
         let in_changed_ranges =
             before.symmetric_difference(&after).flat_map(|range| topology.nodes_in(Range::prefix(*range)));
         let nodes: BTreeMap<_, _> =
             around_keys.chain(in_changed_ranges).map(|node| (&node.name, node)).collect();
         keys.extend(nodes.values().copied().flat_map(keys_of));
-        (desired.cidrs, desired.ip_blocks) = self.cidrs_and_blocks(nodes.into_values());
+        (desired.cidrs, desired.routers) = self.cidrs_and_routers(nodes.into_values());
 
-        let part_of = |map: &Cidrs| keys.iter().filter_map(|key| Some((*key, *map.get(key)?))).collect();
-        if actual.cidrs.len().max(actual.ip_blocks.len()) + keys.len() <= self.limits.cidrs {
-            (part.cidrs, part.ip_blocks) = (part_of(&actual.cidrs), part_of(&actual.ip_blocks));
+        let new_blocks = desired.ip_blocks.keys().filter(|key| !actual.ip_blocks.contains_key(key)).count();
+        if (actual.cidrs.len() + keys.len()).max(actual.ip_blocks.len() + new_blocks) <= self.limits.cidrs {
+            part.cidrs = keys.iter().filter_map(|key| Some((*key, *actual.cidrs.get(key)?))).collect();
+            let hosts = keys.iter().filter(|key| key.prefix_len == u128::BITS).map(|key| key.address);
+            part.routers = hosts.filter_map(|host| Some((host, *actual.routers.get(&host)?))).collect();
         } else {
             // The order of writes depends on how full the maps are.
-            (desired.cidrs, desired.ip_blocks) = self.cidrs_and_blocks(topology.nodes());
-            (part.cidrs, part.ip_blocks) = (actual.cidrs.clone(), actual.ip_blocks.clone());
+            (desired.cidrs, desired.routers) = self.cidrs_and_routers(topology.nodes());
+            (part.cidrs, part.routers) = (actual.cidrs.clone(), actual.routers.clone());
         }
     }
 }

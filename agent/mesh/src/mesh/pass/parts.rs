@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_bpf_maps::{
-    Address, Endpoint, IpcacheEntry, NODES_LEN, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, ServiceKey,
-    SourceKey,
+    Address, Endpoint, IpcacheEntry, NODES_LEN, NodeEntry, NodeNumber, ServiceKey, SourceKey,
 };
 use landbridge_kvstore_schema::{HostPort, LocalService, NamespacedName, NumericIdentity};
 
@@ -121,7 +120,7 @@ impl Mesh {
     pub(super) fn endpoints_and_policy(
         &mut self,
         topology: &Topology,
-    ) -> (BTreeMap<Address, Endpoint>, BTreeMap<PolicyKey, PolicyEntry>) {
+    ) -> (BTreeMap<Address, Endpoint>, policy::RuleMaps) {
         // A set, because a pod with two addresses is only one problem.
         let mut problems = BTreeSet::new();
         for endpoint in self.endpoints.values() {
@@ -147,7 +146,6 @@ impl Mesh {
             topology,
             backends,
             pod_families: [IpAddr::is_ipv4, IpAddr::is_ipv6].map(|is| self.endpoints.keys().any(is)),
-            is_complete: self.complete,
             limits: self.limits,
         };
         let (by_subject, policy) = self.policies.rule_sets_of(&self.last_pods, &context);

@@ -1,8 +1,8 @@
 //! Decides about the first packet of a new connection, with the functions of the BPF programs.
 
 use landbridge_bpf_maps::{
-    Address, ConnectionKey, Direction, Endpoint, FragmentKey, FragmentPorts, IpcacheEntry, NodeEntry,
-    NodeNumber, PolicyKey, Reason, ServiceKey, identity,
+    Address, BlockEntry, ConnectionKey, Direction, Endpoint, FragmentKey, FragmentPorts, IpcacheEntry,
+    NodeEntry, NodeNumber, PolicyKey, PolicySet, Reason, ServiceKey, identity,
 };
 use landbridge_bpf_verdict::packet::{IcmpKind, protocol, tcp};
 use landbridge_bpf_verdict::{
@@ -80,8 +80,8 @@ impl<M: LiveMaps> Ipcache for ForNewConnection<'_, M> {
         self.0.node(number)
     }
 
-    fn block_around_peer(&self, flow: &Flow, direction: Direction) -> u32 {
-        self.0.block_around_peer(flow, direction)
+    fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
+        self.0.block_around_peer(set, flow, direction)
     }
 }
 

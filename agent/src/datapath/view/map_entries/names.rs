@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_agent_mesh::{AddressName, MapContents, Mesh};
-use landbridge_bpf_maps::{Address, CidrKey, IPV4_PREFIX_BITS, PeerKind, PolicyKey, identity};
+use landbridge_bpf_maps::{Address, CidrKey, IPV4_PREFIX_BITS, PeerKind, PolicyKey, PolicySet, identity};
 use landbridge_kvstore_schema::{CLUSTER_LABEL, Labels, NumericIdentity};
 
 use crate::datapath::view::protocol::protocol_name;
@@ -28,14 +28,18 @@ impl Names {
     }
 }
 
-/// The CIDRs of policies, by the identities that this node has given them.
-pub(super) struct CidrNames(BTreeMap<u32, CidrKey>);
+/// The CIDRs of rule sets, by their numbers in `IP_BLOCKS`.
+pub(super) struct CidrNames(BTreeMap<(PolicySet, u32), BTreeSet<CidrKey>>);
 
 impl CidrNames {
     pub(super) fn of(maps: &MapContents) -> Self {
-        let ranges = maps.cidrs.iter().chain(&maps.ip_blocks);
-        let local = ranges.filter(|(_, entry)| entry.identity >= identity::FIRST_LOCAL);
-        Self(local.map(|(range, entry)| (entry.identity, *range)).collect())
+        let mut names = BTreeMap::<_, BTreeSet<_>>::new();
+        for (key, entry) in &maps.ip_blocks {
+            for number in [entry.outside, entry.mesh] {
+                names.entry((key.set, number)).or_default().insert(key.range());
+            }
+        }
+        Self(names)
     }
 }
 
@@ -54,8 +58,19 @@ pub(super) fn labels(mesh: &Mesh, number: u32) -> String {
     labels.map(|label| format!("{}={}", label.key(), label.value())).collect::<Vec<_>>().join(",")
 }
 
-/// Describes the other side of a rule.
-pub(super) fn peer(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> String {
+/// Describes the other sides of a rule. CIDRs with the same rules share an entry of the map.
+pub(super) fn peers(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> Vec<String> {
+    match key.peer {
+        // It comes with a rule for the world.
+        identity::FIRST_LOCAL => Vec::new(),
+        identity::FIRST_BLOCK..identity::FIRST_UNKNOWN_POD => {
+            ranges.0.get(&(key.set, key.peer)).into_iter().flatten().map(range).collect()
+        }
+        _ => vec![peer(mesh, key)],
+    }
+}
+
+fn peer(mesh: &Mesh, key: &PolicyKey) -> String {
     const IDENTITY: u8 = PeerKind::Identity as u8;
     const CLUSTER: u8 = PeerKind::Cluster as u8;
     const MESH: u8 = PeerKind::Mesh as u8;
@@ -72,10 +87,7 @@ pub(super) fn peer(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> String {
                     mesh.cluster_name(number - identity::FIRST_UNKNOWN_POD)
                 )
             }
-            number => match ranges.0.get(&number) {
-                Some(cidr) => range(cidr),
-                None => pods(mesh, number),
-            },
+            number => pods(mesh, number),
         },
         _ => "everyone".to_owned(),
     }

@@ -1,0 +1,208 @@
+//! Rules with CIDRs, and their entries in `IP_BLOCKS`.
+//!
+//! ```text
+//! port 80: 10.0.0.0/8 except 10.1.0.0/16, 192.0.2.0/24       port 443: 10.2.0.0/16
+//!
+//! 10.0.0.0/8       number 1   port 80
+//! ├─ 10.1.0.0/16   0          no rules
+//! └─ 10.2.0.0/16   number 2   ports 80 and 443
+//! 192.0.2.0/24     number 1
+//! ```
+//!
+//! The kernel finds the smallest CIDR of the rule set around an address. So each CIDR also has the rules of those around it.
+//! CIDRs with the same rules share a number: 5,000 CIDRs with ten ports need ten rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::Range;
+
+use landbridge_bpf_maps::{BlockEntry, PeerKind, PolicyKey, PolicyVerdict, identity};
+use landbridge_kvstore_schema::IpPrefix;
+
+use super::cidr_identities::all_of_family;
+use crate::address_ranges::{cidr_key, covers};
+
+/// The addresses in `range`, but not in `except`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct IpBlock {
+    pub(super) range: IpPrefix,
+    pub(super) except: Vec<IpPrefix>,
+    /// Whether it selects pods and nodes, too.
+    pub(super) mesh: bool,
+}
+
+impl IpBlock {
+    fn contains(&self, address: IpAddr) -> bool {
+        self.range.contains(address) && !self.except.iter().any(|except| except.contains(address))
+    }
+
+    fn cidrs(&self) -> impl Iterator<Item = IpPrefix> {
+        std::iter::once(self.range).chain(self.except.iter().copied())
+    }
+
+    /// The positions of the CIDRs that it selects. `cidrs` are sorted, and include its own.
+    fn select(&self, cidrs: &[IpPrefix]) -> Vec<Range<usize>> {
+        let Range { mut start, end } = within(self.range, cidrs);
+        let mut exceptions: Vec<_> = self.except.iter().map(|except| within(*except, cidrs)).collect();
+        exceptions.sort_unstable_by_key(|except| except.start);
+        let mut selected = Vec::new();
+        for except in exceptions {
+            selected.push(start..except.start.min(end));
+            start = start.max(except.end);
+        }
+        selected.push(start..end);
+        selected
+    }
+}
+
+/// The positions of `range` and of the CIDRs within it, which follow it directly.
+fn within(range: IpPrefix, sorted: &[IpPrefix]) -> Range<usize> {
+    let start = sorted.partition_point(|cidr| *cidr < range);
+    start..start + sorted[start..].partition_point(|cidr| range.contains(cidr.network()))
+}
+
+/// Keys of rules without their peer, and the verdict.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Ports(BTreeSet<PolicyKey>, PolicyVerdict);
+
+impl Ports {
+    fn rules_for(&self, peer: u32) -> impl Iterator<Item = (PolicyKey, PolicyVerdict)> {
+        self.0.iter().map(move |ports| (PolicyKey { peer, kind: PeerKind::Identity as u8, ..*ports }, self.1))
+    }
+}
+
+/// The rules with CIDRs for one direction of an endpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct AddressRules(BTreeMap<Ports, BTreeSet<IpBlock>>);
+
+/// [`AddressRules`] as entries of the maps.
+#[derive(Debug, Default)]
+pub(super) struct NumberedRules {
+    pub(super) blocks: BTreeMap<IpPrefix, BlockEntry>,
+    pub(super) rules: Vec<(PolicyKey, PolicyVerdict)>,
+}
+
+impl AddressRules {
+    pub(super) fn add(&mut self, blocks: Vec<IpBlock>, ports: &[PolicyKey], verdict: PolicyVerdict) {
+        if !blocks.is_empty() && !ports.is_empty() {
+            self.0.entry(Ports(ports.iter().copied().collect(), verdict)).or_default().extend(blocks);
+        }
+    }
+
+    pub(super) fn extend(&mut self, other: &Self) {
+        for (ports, blocks) in &other.0 {
+            self.0.entry(ports.clone()).or_default().extend(blocks.iter().cloned());
+        }
+    }
+
+    /// Number of ports and CIDRs.
+    pub(super) fn len(&self) -> usize {
+        let cidrs = self.0.values().flatten().flat_map(IpBlock::cidrs);
+        self.0.keys().map(|ports| ports.0.len()).sum::<usize>() + cidrs.count()
+    }
+
+    /// The rules that apply to an address, with the peer [`identity::FIRST_BLOCK`].
+    pub(super) fn at(
+        &self,
+        address: IpAddr,
+        is_outside: bool,
+    ) -> impl Iterator<Item = (PolicyKey, PolicyVerdict)> {
+        let selects = move |block: &IpBlock| (is_outside || block.mesh) && block.contains(address);
+        let matching = self.0.iter().filter(move |(_, blocks)| blocks.iter().any(selects));
+        matching.flat_map(|(ports, _)| ports.rules_for(identity::FIRST_BLOCK))
+    }
+
+    /// Numbers the CIDRs by their rules.
+    ///
+    /// Returns `None` instead of more than `limit` rules, and if CIDRs overlap so much that it would take long to find out.
+    pub(super) fn numbered(&self, limit: usize) -> Option<NumberedRules> {
+        let mut cidrs: BTreeSet<IpPrefix> = self.0.values().flatten().flat_map(IpBlock::cidrs).collect();
+        // In the map, IPv4 addresses are within IPv6.
+        let all_of_ipv4 = all_of_family(Ipv4Addr::UNSPECIFIED.into());
+        if cidrs.iter().any(|range| covers(cidr_key(*range), cidr_key(all_of_ipv4))) {
+            cidrs.insert(all_of_ipv4);
+        }
+        let cidrs: Vec<IpPrefix> = cidrs.into_iter().collect();
+        // For each CIDR, the positions in `ports` that apply outside of the mesh, and inside.
+        let ports: Vec<&Ports> = self.0.keys().collect();
+        let mut applying = vec![[Vec::new(), Vec::new()]; cidrs.len()];
+        let mut steps = limit.saturating_mul(4).saturating_add(cidrs.len());
+        for (position, blocks) in self.0.values().enumerate() {
+            for block in blocks {
+                for cidr in block.select(&cidrs).into_iter().flatten() {
+                    steps = steps.checked_sub(1)?;
+                    for found in &mut applying[cidr][..=usize::from(block.mesh)] {
+                        if found.last() != Some(&position) {
+                            found.push(position);
+                        }
+                    }
+                }
+            }
+        }
+        let (mut numbered, mut numbers) = (NumberedRules::default(), BTreeMap::from([(Vec::new(), 0)]));
+        let mut next = identity::FIRST_BLOCK;
+        for (cidr, applying) in cidrs.into_iter().zip(applying) {
+            let [outside, mesh] = applying.map(|positions| {
+                *numbers.entry(positions).or_insert_with_key(|positions| {
+                    numbered
+                        .rules
+                        .extend(positions.iter().flat_map(|position| ports[*position].rules_for(next)));
+                    next += 1;
+                    next - 1
+                })
+            });
+            numbered.blocks.insert(cidr, BlockEntry { outside, mesh });
+            if numbered.rules.len() > limit || next >= identity::FIRST_UNKNOWN_POD {
+                return None;
+            }
+        }
+        Some(numbered)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn address(last: u8) -> IpAddr {
+        Ipv4Addr::new(192, 0, 2, last).into()
+    }
+
+    fn any_cidr() -> impl Strategy<Value = IpPrefix> {
+        prop_oneof![
+            8 => (0_u8..16, 27_u8..=32).prop_map(|(last, len)| IpPrefix::containing(address(last), len).unwrap()),
+            1 => Just("::/0".parse().unwrap()),
+        ]
+    }
+
+    fn any_rules() -> impl Strategy<Value = AddressRules> {
+        let block = (any_cidr(), vec(any_cidr(), 0..3), any::<bool>());
+        let block = block.prop_map(|(range, except, mesh)| IpBlock { range, except, mesh });
+        vec((vec(block, 0..3), 0_u8..3), 0..5).prop_map(|rules| {
+            let mut found = AddressRules::default();
+            for (blocks, protocol) in rules {
+                found.add(blocks, &[PolicyKey { protocol, ..PolicyKey::default() }], PolicyVerdict::Allow);
+            }
+            found
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn the_smallest_cidr_around_an_address_has_all_of_its_rules(rules in any_rules()) {
+            let NumberedRules { blocks, rules: numbered } = rules.numbered(usize::MAX).unwrap();
+            for (address, is_outside) in (0..40).flat_map(|last| [(address(last), true), (address(last), false)]) {
+                let around = blocks.iter().filter(|(cidr, _)| covers(cidr_key(**cidr), cidr_key(IpPrefix::host(address))));
+                let entry = around.max_by_key(|(cidr, _)| cidr_key(**cidr).prefix_len).map(|(_, entry)| *entry);
+                let BlockEntry { outside, mesh } = entry.unwrap_or_default();
+                let found = numbered.iter().filter(|(key, _)| key.peer == if is_outside { outside } else { mesh });
+                let found: Vec<u8> = found.map(|(key, _)| key.protocol).collect();
+                let expected: Vec<u8> = rules.at(address, is_outside).map(|(key, _)| key.protocol).collect();
+                prop_assert_eq!(found, expected, "{}", address);
+            }
+        }
+    }
+}
