@@ -23,10 +23,11 @@ use landbridge_bpf_maps::LruMap;
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Backend, BlockEntry, BlockKey, CONNECTED_LEN, CachedFlow, CidrKey,
     ConnectedSocket, Connection, ConnectionGroup, Endpoint, EventBudget, EventControl, FAULT_TARGETS_LEN,
-    FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, IpcacheEntry, IpcacheLine,
-    KNOWN_FLOWS_LEN, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NodeEntry, Owner, PolicyEntry, PolicyKey,
-    ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step,
-    TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
+    FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, HELD_FRAGMENTS_PER_HOOK,
+    HOLDING_HOOKS, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN,
+    MasqueradeEntry, MasqueradeKey, NodeEntry, Owner, PolicyEntry, PolicyKey, ServiceEntry, ServiceFlow,
+    ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TrafficCount, UNWRITTEN_LEN,
+    UdpPeerKey,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -56,6 +57,8 @@ pub(crate) const CONNECTION_STATES: &str = "CONNECTION_STATES";
 const KNOWN_FLOWS: &str = "KNOWN_FLOWS";
 pub(crate) const GENERATION: &str = "GENERATION";
 pub(crate) const FRAGMENTS: &str = "FRAGMENTS";
+const HELD_SLOTS: &str = "HELD_SLOTS";
+const HELD_FRAGMENTS: &str = "HELD_FRAGMENTS";
 pub(crate) const MASQUERADE: &str = "MASQUERADE";
 pub(crate) const SERVICE_FLOWS: &str = "SERVICE_FLOWS";
 const MASQUERADE_OWNERS: &str = "MASQUERADE_OWNERS";
@@ -121,7 +124,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 33] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 35] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (IPCACHE, MapSpec::new::<u32, IpcacheLine>(Array, sizes.ipcache_lines())),
@@ -143,6 +146,8 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 33] {
         (KNOWN_FLOWS, MapSpec::new::<u32, CachedFlow>(Array, KNOWN_FLOWS_LEN * cpus())),
         (GENERATION, MapSpec::new::<u32, u64>(Array, GENERATION_LEN)),
         (FRAGMENTS, MapSpec::new::<FragmentKey, FragmentPorts>(LruHash, sizes.fragments)),
+        (HELD_SLOTS, MapSpec::new::<u32, HeldSlots>(Array, HOLDING_HOOKS)),
+        (HELD_FRAGMENTS, MapSpec::new::<u32, HeldFragment>(Array, HOLDING_HOOKS * HELD_FRAGMENTS_PER_HOOK)),
         (MASQUERADE, MapSpec::new::<MasqueradeKey, MasqueradeEntry>(LruHash, sizes.masquerade)),
         (SERVICE_FLOWS, MapSpec::new::<ServiceFlowKey, ServiceFlow>(LruHash, sizes.service_flows)),
         // One entry more, for a counter.

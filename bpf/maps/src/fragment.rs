@@ -30,3 +30,32 @@ pub struct FragmentPorts {
     /// 0.
     pub reserved: [u8; 2],
 }
+
+/// Number of fragments that each hook holds until their first fragment arrives. A new one replaces the oldest.
+pub const HELD_FRAGMENTS_PER_HOOK: u32 = 128;
+/// `from_pod`, `from_overlay` and `from_uplink`. A flood at one of them does not replace the fragments of another.
+pub const HOLDING_HOOKS: u32 = 3;
+/// Largest frame that is held: a jumbo frame.
+pub const MAX_HELD_LEN: usize = 9216;
+
+/// The slots of a hook in `HELD_FRAGMENTS`. Value of the `HELD_SLOTS` map, a `BPF_MAP_TYPE_ARRAY`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug)]
+pub struct HeldSlots {
+    /// Counts the fragments that were held.
+    pub next: u32,
+    /// When the last one arrived, in the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry::expires_at).
+    pub last_time: u32,
+    /// A hash of the datagram in the upper half, and the time in the lower one. 0 is free, and 1 is being copied.
+    pub states: [u64; HELD_FRAGMENTS_PER_HOOK as usize],
+}
+
+/// A fragment that has overtaken the first one. Value of the `HELD_FRAGMENTS` map, a `BPF_MAP_TYPE_ARRAY`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug)]
+pub struct HeldFragment {
+    /// Source and identity of its tunnel packet, if it had one.
+    pub tunnel: [u32; 5],
+    pub len: u32,
+    pub frame: [u8; MAX_HELD_LEN],
+}

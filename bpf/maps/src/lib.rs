@@ -9,6 +9,7 @@
 //! packet ─► KNOWN_FLOWS, GENERATION   flow cache: forwards at once while the maps stay the same
 //!    │ not cached
 //!    ├─► FRAGMENTS                    ports of a fragment that has none
+//!    │     └─► HELD_FRAGMENTS         fragments that wait for the first one
 //!    ├─► ENDPOINTS                    pod of this node
 //!    ├─► IPCACHE, CIDRS               security identity and node of an address
 //!    ├─► POLICY, CONNECTIONS          allowed by a policy, or part of an allowed connection
@@ -59,7 +60,9 @@ pub use connection::{
 pub use endpoint::Endpoint;
 pub use event::{Event, EventBudget, EventControl, EventKind, SocketEvent, SocketPoint, TracePoint};
 pub use fault::{FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, HeldPacket};
-pub use fragment::{FragmentKey, FragmentPorts};
+pub use fragment::{
+    FragmentKey, FragmentPorts, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, HeldFragment, HeldSlots, MAX_HELD_LEN,
+};
 #[cfg(feature = "trial")]
 pub use injected_fault::{InjectedFault, TRIAL_ADDRESSES};
 pub use ipcache::{
@@ -123,7 +126,9 @@ map_element! {
     FaultTarget => 24,
     FragmentKey => 40,
     FragmentPorts => 8,
+    HeldFragment => 9240,
     HeldPacket => 12,
+    HeldSlots => 1032,
     IpcacheEntry => 8,
     IpcacheLine => 64,
     CachedFlow => 96,

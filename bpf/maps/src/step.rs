@@ -36,11 +36,13 @@ pub enum Step {
     ExternalSnat = 12,
     /// From a backend to an external client: replaces the backend by the service and sends the reply.
     ExternalReply = 13,
+    /// A copy of a first fragment: turns it into a fragment that has waited for it.
+    HeldFragment = 14,
 }
 
 impl Step {
     /// All programs, ordered by index.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::PodDnat,
         Self::PodToBackend,
         Self::PodReply,
@@ -55,6 +57,7 @@ impl Step {
         Self::ExternalPolicy,
         Self::ExternalSnat,
         Self::ExternalReply,
+        Self::HeldFragment,
     ];
 
     /// Name of the program in the object file.
@@ -75,6 +78,7 @@ impl Step {
             Self::ExternalPolicy => "external_policy",
             Self::ExternalSnat => "external_snat",
             Self::ExternalReply => "external_reply",
+            Self::HeldFragment => "held_fragment",
         }
     }
 }

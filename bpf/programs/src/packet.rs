@@ -2,6 +2,7 @@
 
 pub mod events;
 pub mod flow_cache;
+pub mod fragments;
 pub mod frame;
 pub mod icmp_error;
 pub mod ndp;

@@ -1,17 +1,21 @@
 //! Ports of fragmented datagrams: only the first fragment has them.
 //!
 //! ```text
-//!  first fragment ─► allowed ─► ports stored
+//!  first fragment ─► ports stored ─► held fragments follow it
 //!  later fragment ─► ports found? ─ yes ─► checked like the first one
-//!                                 └ no ──► dropped
+//!                                 └ no ──► held until the first one arrives
 //! ```
 //!
-//! Ports are stored only after the first fragment was allowed, so that one pod cannot choose the ports for
-//! another pod's datagram.
+//! Fragments may arrive in any order (RFC 4787, REQ-14). Ports are stored only after the source of the first fragment was
+//! checked, so that one pod cannot choose the ports for another pod's datagram.
 
 use landbridge_bpf_maps::{FragmentKey, FragmentPorts, Reason};
 
+use crate::conntrack::coarse_time;
 use crate::packet::{Flow, Fragment, IcmpKind};
+
+/// How long a fragment waits for the first one: 30 s, as in Linux (`ipfrag_time`).
+const HOLD_TIME: u32 = coarse_time(30_000_000_000);
 
 /// The map of fragmented datagrams.
 pub trait Fragments {
@@ -75,5 +79,58 @@ pub fn remember_ports<F: Fragments + ?Sized>(fragments: &F, flow: &Flow) {
             reserved: [0; 2],
         };
         fragments.insert_fragment_ports(&key(flow), &ports);
+    }
+}
+
+/// Returns whether a fragment has to wait for the first one of its datagram. Stores the ports if it is the first one.
+#[inline(always)]
+pub fn must_wait<F: Fragments + ?Sized>(fragments: &F, flow: &Flow) -> bool {
+    remember_ports(fragments, flow);
+    flow.fragment == Fragment::LATER && fragments.fragment_ports(&key(flow)).is_none()
+}
+
+/// The [state](landbridge_bpf_maps::HeldSlots::states) of the slot that holds a fragment.
+#[inline(always)]
+pub fn held_state(flow: &Flow) -> u64 {
+    let mix = |hash: u32, word: u32| (hash ^ word).wrapping_mul(0x9e37_79b1).rotate_left(15);
+    let address = |hash, [a, b, c, d]: [u32; 4]| mix(mix(mix(mix(hash, a), b), c), d);
+    let hash = mix(flow.policy_protocol.into(), u32::from_ne_bytes(flow.identification));
+    let hash = address(address(hash, flow.source.words()), flow.destination.words());
+    u64::from(hash | 1) << 32 | u64::from(flow.time)
+}
+
+/// Whether a slot holds a fragment of the same datagram as the one with the state `own`, and not for too long.
+#[inline(always)]
+#[expect(clippy::cast_possible_truncation, reason = "the lower half is the time")]
+pub const fn is_held_for(state: u64, own: u64) -> bool {
+    (state ^ own) >> 32 == 0 && is_recent(state as u32, own as u32)
+}
+
+/// Whether a fragment that arrived at `time` may still wait. Another CPU may have read the clock later than `now`.
+#[inline(always)]
+pub const fn is_recent(time: u32, now: u32) -> bool {
+    now.wrapping_sub(time).wrapping_add(HOLD_TIME) < 2 * HOLD_TIME
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::v4;
+
+    #[test]
+    fn a_fragment_waits_for_its_own_datagram_and_not_for_ever() {
+        let held = Flow {
+            source: v4([10, 1, 1, 3]),
+            identification: [0, 7, 0, 0],
+            time: u32::MAX,
+            ..Flow::default()
+        };
+        let releases = |first: Flow| is_held_for(held_state(&held), held_state(&first));
+        let after = |time: u32| Flow { time: held.time.wrapping_add(time), ..held };
+        assert!(releases(held) && releases(after(HOLD_TIME - 1)) && releases(after(u32::MAX)));
+        assert!(!releases(after(HOLD_TIME)));
+        assert!(!releases(Flow { identification: [0, 8, 0, 0], ..held }));
+        assert!(!releases(Flow { source: v4([10, 1, 1, 4]), ..held }));
+        assert!([0, 1].iter().all(|unused| !is_held_for(*unused, held_state(&Flow::default()))));
     }
 }

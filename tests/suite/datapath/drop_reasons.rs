@@ -153,8 +153,8 @@ fn drop_in_from_pod(seen: &mut Seen) {
     let impossible = packets::tcp(40_000, 443, SYN | FIN, b"");
     seen.from_pod(&trial, &Ip::new(POD, FAR, TCP).frame(&impossible), Reason::INVALID_CONNECTION, OUT);
     seen.from_pod(&trial, &Ip::new(POD, FAR, GRE).frame(&[0; 32]), Reason::UNKNOWN_TRANSPORT, OUT);
-    let piece = Ip { fragment: 1, ..Ip::new(POD, FAR, UDP) }.frame(&datagram);
-    seen.from_pod(&trial, &piece, Reason::FRAGMENT_NOT_FOUND, OUT);
+    let piece = Ip { fragment: 1, ..Ip::new(WORLD, POD, UDP) }.frame(&datagram);
+    seen.expect_end(&trial, "to_pod", &TrialPacket::new(&piece), (Reason::FRAGMENT_NOT_FOUND, IN));
     let large = packets::udp(40_000, 53, &[0; trial::OVERLAY_MTU as usize]);
     let large = Ip { fragment: DONT_FRAGMENT, ..Ip::new(POD, FAR, UDP) }.frame(&large);
     seen.expect_icmp_error(&trial, &large, Reason::FRAGMENTATION_NEEDED);

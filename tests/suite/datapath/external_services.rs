@@ -88,10 +88,11 @@ fn check_external_clients(stem: &str, routing: Routing) {
         let client = udp(&wan, world()[family]);
         direct_packets_reach_the_node(&mut mesh.a, &client, service, family);
     }
-    // IPv6 packets are not fragmented on the way: the client has learned the path MTU.
+    // IPv6 packets are not fragmented on the way: the client has learned the path MTU from two of its fragments.
     let learnt = mesh.a.packets(Reason::FRAGMENTATION_NEEDED, Direction::Ingress);
-    assert_eq!(learnt, u64::from(routing == Routing::Overlay));
-    let all = if learnt == 0 { "" } else { "Fragmentation needed Ingress 1 " };
+    assert_eq!(learnt, 2 * u64::from(routing == Routing::Overlay));
+    let refused = "Fragmentation needed Ingress 2 First logical datagram fragment not found Ingress 1 ";
+    let all = if learnt == 0 { "" } else { refused };
     assert_eq!(mesh.a.drops() + &mesh.b.drops(), all);
 }
 

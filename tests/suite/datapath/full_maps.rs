@@ -221,7 +221,8 @@ fn failed_insertions_are_counted_by_map() {
         let first = first.frame(&packets::udp(9, PORT, b"12345678"));
         assert_eq!(trial.run("from_pod", &TrialPacket::new(&first)).unwrap().action, TrialAction::Pass);
     }
-    assert_eq!(without_room(&trial), [(LruMap::Fragments, 1)]);
+    // Once for held fragments, and once after the translations.
+    assert_eq!(without_room(&trial), [(LruMap::Fragments, 2)]);
     let mut trial = scarce(LruMap::UdpPeers);
     trial.attach_sockets(&folder.join("sockets"), host.cgroup()).unwrap();
     let servers = SERVICES.map(|service| {

@@ -86,7 +86,8 @@ fn random_packets_match_the_model() {
         [released, trial, direct].map(|plan| run(&plan).unwrap_or_else(|difference| panic!("{difference}")));
     let (endings, steps): (Vec<Endings>, Vec<Steps>) = runs.into_iter().unzip();
     let ran: u64 = endings.iter().flat_map(BTreeMap::values).sum();
-    for step in Step::ALL {
+    // Copies of fragments need a real interface, see `fragments`.
+    for step in Step::ALL.into_iter().filter(|step| *step != Step::HeldFragment) {
         let times: u64 = steps.iter().filter_map(|steps| steps.get(&step)).sum();
         println!("{} took {times} packets", step.program());
         assert!(times >= ran / 20_000, "{SEED}={seed}: {} took only {times} packets", step.program());
@@ -127,7 +128,7 @@ const OFTEN: [(&str, Reason, Direction); 29] = [
     ("from_pod", Reason::INVALID_CONNECTION, OUT),
     ("from_pod", Reason::INVALID_EXTENSION_HEADER, OUT),
     ("from_pod", Reason::UNKNOWN_TRANSPORT, OUT),
-    ("from_pod", Reason::FRAGMENT_NOT_FOUND, OUT),
+    ("to_pod", Reason::FRAGMENT_NOT_FOUND, IN),
     ("from_pod", Reason::FRAGMENTATION_NEEDED, OUT),
     ("from_pod", Reason::ENCAPSULATION_PROHIBITED, OUT),
     ("from_pod", Reason::FORBIDDEN_ICMP6, OUT),

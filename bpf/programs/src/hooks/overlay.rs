@@ -9,6 +9,7 @@ use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, icmp_error::IcmpError
 use crate::config::{is_masquerading, is_of_this_node, overlay_interface};
 use crate::packet::events::{trace, trace_arrival, trace_untracked};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
+use crate::packet::fragments::{is_copy, is_held, read_arrival_key};
 use crate::packet::frame::{
     DROP, Dropped, OrDrop, Outcome, PASS, arrival_interface, deliver, finish, is_ttl_expired, mark,
     read_packet, set_host_packet,
@@ -17,7 +18,7 @@ use crate::packet::icmp_error::reply_with_error;
 use crate::packet::policy::check_endpoint;
 use crate::packet::probes::{is_probe, reply_to_probe};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
-use crate::packet::tunnel::{TUNNEL_KEY_SET, TunnelKey, node_underlay, read_tunnel_key, set_tunnel_key};
+use crate::packet::tunnel::{TUNNEL_KEY_SET, TunnelKey, node_underlay, set_tunnel_key};
 use crate::services::nat::{forget_external_flow, reverse_dnat_external};
 use crate::state::masquerade::may_be_external;
 use crate::state::metrics::count;
@@ -47,8 +48,11 @@ pub fn to_overlay(ctx: TcContext) -> i32 {
 fn ingress(ctx: &TcContext) -> Outcome {
     const IN: Direction = Direction::Ingress;
     let dropped = |reason| Err(Dropped { reason, direction: IN });
+    if is_copy(ctx, Hook::FromOverlay) {
+        return tail_call(ctx, Step::HeldFragment, IN);
+    }
     let mut tunnel = TunnelKey::default();
-    read_tunnel_key(ctx, &mut tunnel).or_drop(IN)?;
+    read_arrival_key(ctx, &mut tunnel).or_drop(IN)?;
     let (claimed, tunnel_source) = (tunnel.identity, &tunnel.source);
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {
@@ -60,6 +64,9 @@ fn ingress(ctx: &TcContext) -> Outcome {
     // A node may only send ICMP errors about addresses behind itself.
     if flow.is_error() && ipcache_entry(&flow.origin).node != ipcache_entry(&flow.source).node {
         return dropped(Reason::UNKNOWN_SENDER);
+    }
+    if is_held(ctx, &flow, Hook::FromOverlay, Some(&tunnel)) {
+        return Ok(DROP);
     }
     if let Some(receiver) = endpoint(&flow.destination) {
         if !is_masquerading() && ipcache_entry(&flow.source).node == NodeNumber::NONE {

@@ -14,6 +14,7 @@ use crate::config::{is_direct, overlay_interface, overlay_mtu, overlay_port, to_
 use crate::hooks::external_services::decrement_ttl;
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
+use crate::packet::fragments::{is_copy, is_held};
 use crate::packet::frame::{
     DELIVERED, DROP, Dropped, OrDrop, Outcome, PASS, arrival_interface, deliver, finish, interface,
     is_ttl_expired, mark, read_packet, redirect_to_pod,
@@ -68,6 +69,9 @@ pub fn to_pod(ctx: TcContext) -> i32 {
 fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     const OUT: Direction = Direction::Egress;
     const IN: Direction = Direction::Ingress;
+    if !is_translated && is_copy(ctx, Hook::FromPod) {
+        return tail_call(ctx, Step::HeldFragment, OUT);
+    }
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(OUT)? == Scope::Link {
         return tail_call(ctx, Step::PodNdp, OUT);
@@ -80,6 +84,9 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         Some(sender) if sender.interface == interface(ctx) => sender,
         _ => return Err(Dropped { reason: Reason::INVALID_SOURCE, direction: OUT }),
     };
+    if !is_translated && is_held(ctx, &flow, Hook::FromPod, None) {
+        return Ok(DROP);
+    }
     let receiver = endpoint(&flow.destination);
     let destination = match receiver {
         Some(receiver) => IpcacheEntry { identity: receiver.identity, node: NodeNumber(opaque_zero()) },

@@ -12,6 +12,7 @@ use landbridge_bpf_verdict::{
 use crate::config::{is_direct, is_masquerading, to_underlay};
 use crate::packet::events::{trace, trace_arrival, trace_untracked};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
+use crate::packet::fragments::{is_copy, is_held};
 use crate::packet::frame::{
     DROP, Dropped, OrDrop, Outcome, PASS, arrival_interface, deliver, finish, interface, is_ttl_expired,
     read_packet,
@@ -88,6 +89,9 @@ fn is_behind_tunnel(flow: &Flow, node: NodeNumber) -> bool {
 #[inline(always)]
 fn ingress(ctx: &TcContext) -> Outcome {
     let dropped = |reason| Err(Dropped { reason, direction: IN });
+    if is_copy(ctx, Hook::FromUplink) {
+        return tail_call(ctx, Step::HeldFragment, IN);
+    }
     let mut flow = Flow::default();
     let Ok(Scope::Network) = read_packet(ctx, &mut flow) else { return Ok(PASS) };
     let generation = generation();
@@ -100,6 +104,9 @@ fn ingress(ctx: &TcContext) -> Outcome {
     // Nodes behind tunnels must use them, and this node's own packets do not come from outside.
     if sender.identity == identity::HOST || is_behind_tunnel(&flow, sender.node) {
         return dropped(Reason::INVALID_SOURCE);
+    }
+    if is_held(ctx, &flow, Hook::FromUplink, None) {
+        return Ok(DROP);
     }
     if sender.node == NodeNumber::NONE && is_left_to_stack(&flow.origin) {
         // `to_pod` checks the policy.
@@ -148,6 +155,9 @@ fn to_node(ctx: &TcContext) -> Outcome {
     if is_direct() && sender.identity == identity::REMOTE_NODE && is_probe(&flow) {
         reply_to_probe(ctx, &flow).or_drop(IN)?;
         return Ok(to_underlay(interface(ctx)));
+    }
+    if (is_direct() || sender.node == NodeNumber::NONE) && is_held(ctx, &flow, Hook::FromUplink, None) {
+        return Ok(DROP);
     }
     if let Translation::To(client) = reverse_masquerade(&mut flow) {
         if client.endpoint_tag == 0 && endpoint(&client.address).is_none() {

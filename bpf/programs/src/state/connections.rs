@@ -169,18 +169,8 @@ impl Group for Slots {
 
     #[inline(always)]
     fn compare_exchange(&self, slot: usize, old: u64, new: u64) -> bool {
-        let found: u64;
-        // SAFETY: as above. Assembly, because the compiler has no atomic operations for this target.
-        unsafe {
-            asm!(
-                "r0 = cmpxchg_64({state} + 0, r0, {new})",
-                state = in(reg) self.pointer(slot),
-                new = in(reg) new,
-                inout("r0") old => found,
-                options(nostack),
-            );
-        }
-        found == old
+        // SAFETY: as above.
+        unsafe { compare_exchange(self.pointer(slot), old, new) }
     }
 
     #[inline(always)]
@@ -289,6 +279,26 @@ impl Connections for Maps {
             seen => Some(ConntrackStatus(seen as u8)),
         }
     }
+}
+
+/// Replaces a word if it is `old`, in one step for all CPUs. Returns whether it was.
+///
+/// # Safety
+/// `word` points into the value of a map.
+#[inline(always)]
+pub unsafe fn compare_exchange(word: *mut u64, old: u64, new: u64) -> bool {
+    let found: u64;
+    // SAFETY: see above. Assembly, because the compiler has no atomic operations for this target.
+    unsafe {
+        asm!(
+            "r0 = cmpxchg_64({word} + 0, r0, {new})",
+            word = in(reg) word,
+            new = in(reg) new,
+            inout("r0") old => found,
+            options(nostack),
+        );
+    }
+    found == old
 }
 
 impl Fragments for Maps {

@@ -33,6 +33,9 @@ impl Model {
             out.action = TrialAction::Redirect;
             return reply_to_probe(&mut out.frame, &flow).map_err(|reason| (reason, IN));
         }
+        if (self.is_direct() || sender.node == NodeNumber::NONE) && self.is_held(out, &flow) {
+            return Ok(());
+        }
         if self.reverse_masquerade(&mut flow).is_some() {
             if self.is_behind_tunnel(&flow) {
                 return Err((Reason::INVALID_SOURCE, IN));

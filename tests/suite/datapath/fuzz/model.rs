@@ -16,6 +16,7 @@ use landbridge_bpf_verdict::tables::Tables;
 use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, Fragment, Ipcache, Packet, Translated, admit,
     conntrack::may_open_connection,
+    fragment::must_wait,
     icmp_error::{self, IcmpError},
     identity::is_allocated,
     ipcache_entry,
@@ -118,6 +119,9 @@ impl Model {
         let sender = sender
             .filter(|sender| sender.interface == arrival.interface)
             .ok_or((Reason::INVALID_SOURCE, OUT))?;
+        if self.is_held(out, &flow) {
+            return Ok(());
+        }
         let is_pod = self.endpoints.contains_key(&flow.destination)
             || ipcache_entry(&self.tables, &flow.destination)
                 .is_some_and(|entry| is_allocated(entry.identity));
@@ -178,6 +182,15 @@ impl Model {
         }
         self.count(out, Reason::FORWARDED, OUT);
         Ok(())
+    }
+
+    /// Whether a fragment waits for the first one. Copies that would release it arrive at no program of a trial.
+    pub(super) fn is_held(&self, out: &mut Expected, flow: &Flow) -> bool {
+        let is_held = must_wait(&self.tables, flow);
+        if is_held {
+            out.action = TrialAction::Drop;
+        }
+        is_held
     }
 
     /// Neighbour discovery of a pod.
@@ -309,6 +322,9 @@ impl Model {
         if flow.is_error() && self.ipcache_entry(&flow.origin).node != self.ipcache_entry(&flow.source).node {
             return Err((Reason::UNKNOWN_SENDER, IN));
         }
+        if self.is_held(out, &flow) {
+            return Ok(());
+        }
         if let Some(receiver) = self.endpoints.get(&flow.destination).copied() {
             if self.ipcache_entry(&flow.source).node == NodeNumber::NONE {
                 return Ok(());
@@ -356,7 +372,7 @@ impl Model {
             return spoofed;
         }
         // The model does not masquerade pods, so the stack forwards packets from outside.
-        if sender.node == NodeNumber::NONE {
+        if self.is_held(out, &flow) || sender.node == NodeNumber::NONE {
             return Ok(());
         }
         let status = self.admit(&receiver, IN, &mut flow, sender.identity, now)?;

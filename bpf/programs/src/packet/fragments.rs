@@ -1,0 +1,217 @@
+//! Holds fragments that overtake the first one of their datagram, which has the ports.
+//!
+//! ```text
+//!  later fragment ─► HELD_FRAGMENTS ─────────────────────┐
+//!  first fragment ─┬─► slow path                         ▼
+//!                  └─► copy, with a mark ─► hook ┈► held_fragment ┈► slow path
+//! ```
+//!
+//! A program cannot create a packet. So a copy of the first fragment arrives at the same hook, and gets the contents of a held
+//! one. It makes another copy before, for the next one. The slow path checks these packets like all others.
+
+use core::hint::black_box;
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_F_INGRESS, BPF_F_RECOMPUTE_CSUM},
+    btf_maps::Array,
+    helpers::{bpf_clone_redirect, bpf_skb_change_tail, bpf_skb_load_bytes, bpf_skb_store_bytes},
+    macros::{btf_map, classifier},
+    programs::TcContext,
+};
+use landbridge_bpf_maps::{
+    Address, Direction, HELD_FRAGMENTS_PER_HOOK as SLOTS, HOLDING_HOOKS, HeldFragment, HeldSlots, Hook,
+    MAX_HELD_LEN, Reason, Step,
+};
+use landbridge_bpf_verdict::{
+    Flow, Fragment,
+    fragment::{held_state, is_held_for, is_recent, must_wait},
+};
+
+use crate::packet::frame::{DROP, OrDrop, Outcome, finish, interface, mark, read_packet};
+use crate::packet::tail_calls::tail_call;
+use crate::packet::tunnel::{TunnelKey, read_tunnel_key};
+use crate::state::connections::compare_exchange;
+use crate::state::tables::Maps;
+
+#[btf_map]
+static HELD_SLOTS: Array<HeldSlots, { HOLDING_HOOKS as usize }> = Array::new();
+#[btf_map]
+static HELD_FRAGMENTS: Array<HeldFragment, { (HOLDING_HOOKS * SLOTS) as usize }> = Array::new();
+
+/// Mark of the copy of a first fragment, plus its [`Hook`].
+const COPY: u32 = 0x4c42_0010;
+/// Mark of a released fragment that has its tunnel key in the control block.
+const HAS_TUNNEL_KEY: u32 = 0x4c42_0004;
+
+// States of a slot without a fragment.
+const FREE: u64 = 0;
+const BUSY: u64 = 1;
+
+/// Whether a packet at the start of a slow path has to continue with [`held_fragment`].
+#[inline(always)]
+pub fn is_copy(ctx: &TcContext, hook: Hook) -> bool {
+    mark(ctx) == COPY + hook as u32
+}
+
+/// Returns whether a packet is held, so that the program has to drop it without a count. Lets held ones follow a first
+/// fragment. The caller has checked the source.
+#[inline(always)]
+pub fn is_held(ctx: &TcContext, flow: &Flow, hook: Hook, tunnel: Option<&TunnelKey>) -> bool {
+    let tunnel = tunnel.map_or(core::ptr::null(), core::ptr::from_ref);
+    flow.fragment != Fragment::WHOLE && is_held_global(ctx.skb.skb, flow, hook as u32, tunnel) != 0
+}
+
+/// Like [`read_tunnel_key`], also for a released fragment: the copy has lost the key.
+///
+/// # Errors
+/// Those of [`read_tunnel_key`].
+#[inline(always)]
+pub fn read_arrival_key(ctx: &TcContext, tunnel: &mut TunnelKey) -> Result<(), Reason> {
+    if mark(ctx) != HAS_TUNNEL_KEY {
+        return read_tunnel_key(ctx, tunnel);
+    }
+    ctx.set_mark(0);
+    // SAFETY: the kernel passes a valid context.
+    let word = |index: usize| unsafe { (&raw const (*ctx.skb.skb).cb[index]).read_volatile() };
+    *tunnel =
+        TunnelKey { source: Address::from_words([word(0), word(1), word(2), word(3)]), identity: word(4) };
+    Ok(())
+}
+
+/// Turns the copy of a first fragment into a held one, or drops it if there is none.
+#[classifier]
+pub fn held_fragment(ctx: TcContext) -> i32 {
+    let outcome = release(&ctx);
+    finish(&ctx, outcome)
+}
+
+/// See [`is_held`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_held_global(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    hook: u32,
+    tunnel: *const TunnelKey,
+) -> u64 {
+    let (ctx, queue) = (TcContext::new(skb), hook.wrapping_sub(1));
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow), Some(slots)) = (unsafe { flow.as_ref() }, HELD_SLOTS.get_ptr_mut(queue)) else {
+        return 0;
+    };
+    if !must_wait(&Maps, flow) {
+        // SAFETY: a value of a map. The time is a single word.
+        if flow.fragment == Fragment::FIRST && is_recent(unsafe { (*slots).last_time }, flow.time) {
+            send_copy(&ctx, hook);
+        }
+        return 0;
+    }
+    // SAFETY: as above. If two CPUs get the same slot, only one of them can mark it as busy.
+    let (slot, state) = unsafe {
+        let slot = (*slots).next % SLOTS;
+        ((*slots).next, (*slots).last_time) = (slot + 1, flow.time);
+        (slot, &raw mut (*slots).states[slot as usize])
+    };
+    let (Some(held), Some(len)) = (HELD_FRAGMENTS.get_ptr_mut(queue * SLOTS + slot), frame_len(ctx.len()))
+    else {
+        return 0;
+    };
+    // SAFETY: a slot that this CPU has marked as busy is its own, and has room for the frame.
+    unsafe {
+        let before = state.read_volatile();
+        if before == BUSY || !compare_exchange(state, before, BUSY) {
+            return 0;
+        }
+        if bpf_skb_load_bytes(skb.cast(), 0, (&raw mut (*held).frame).cast(), len) != 0 {
+            state.write_volatile(FREE);
+            return 0;
+        }
+        (*held).len = len;
+        if let Some(tunnel) = tunnel.as_ref() {
+            let [a, b, c, d] = tunnel.source.words();
+            (*held).tunnel = [a, b, c, d, tunnel.identity];
+        }
+        compare_exchange(state, BUSY, held_state(flow));
+    }
+    // The first fragment may have passed another CPU meanwhile.
+    if !must_wait(&Maps, flow) {
+        send_copy(&ctx, hook);
+    }
+    1
+}
+
+/// Returns the length of a frame that fits into a slot.
+#[inline(always)]
+fn frame_len(len: u32) -> Option<u32> {
+    // The verifier of Linux 6.1 learns no lower bound from a comparison with 0, but from an addition.
+    let last = black_box(u64::from(len).wrapping_sub(1));
+    (last < MAX_HELD_LEN as u64).then(|| (last + 1) as u32)
+}
+
+/// Lets a copy of the packet arrive at its hook, after the packet itself.
+#[inline(always)]
+fn send_copy(ctx: &TcContext, hook: u32) {
+    let own = mark(ctx);
+    ctx.set_mark(COPY + hook);
+    // SAFETY: the helper takes the context and two numbers. If it fails, held fragments are lost like any packet.
+    unsafe { bpf_clone_redirect(ctx.skb.skb, interface(ctx), BPF_F_INGRESS.into()) };
+    ctx.set_mark(own);
+}
+
+#[inline(always)]
+fn release(ctx: &TcContext) -> Outcome {
+    const IN: Direction = Direction::Ingress;
+    let hook = mark(ctx).wrapping_sub(COPY);
+    let mut flow = Flow::default();
+    read_packet(ctx, &mut flow).or_drop(IN)?;
+    let Some(slots) = HELD_SLOTS.get_ptr_mut(hook.wrapping_sub(1)) else { return Ok(DROP) };
+    let own = held_state(&flow);
+    let mut slot = 0;
+    // SAFETY: a value of a map, whose states are single words.
+    while slot < SLOTS
+        && !is_held_for(unsafe { (&raw const (*slots).states[slot as usize]).read_volatile() }, own)
+    {
+        slot += 1;
+    }
+    if slot == SLOTS || take_global(ctx.skb.skb, hook, slot, own) == 0 {
+        return Ok(DROP);
+    }
+    const FROM_POD: u32 = Hook::FromPod as u32;
+    const FROM_OVERLAY: u32 = Hook::FromOverlay as u32;
+    ctx.set_mark(if hook == FROM_OVERLAY { HAS_TUNNEL_KEY } else { 0 });
+    match hook {
+        FROM_POD => tail_call(ctx, Step::PodSlow, Direction::Egress),
+        FROM_OVERLAY => tail_call(ctx, Step::OverlaySlow, IN),
+        _ => tail_call(ctx, Step::UplinkInSlow, IN),
+    }
+}
+
+/// Replaces a packet by the fragment in a slot, and sends a copy for the next one before. Returns 0 if that fails.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn take_global(skb: *mut __sk_buff, hook: u32, slot: u32, own: u64) -> u64 {
+    let (queue, slot) = (hook.wrapping_sub(1), slot % SLOTS);
+    let (Some(slots), Some(held)) =
+        (HELD_SLOTS.get_ptr_mut(queue), HELD_FRAGMENTS.get_ptr(queue * SLOTS + slot))
+    else {
+        return 0;
+    };
+    send_copy(&TcContext::new(skb), hook);
+    // SAFETY: a slot that this CPU has marked as busy is its own. The kernel passes a valid context.
+    unsafe {
+        let state = &raw mut (*slots).states[slot as usize];
+        let before = state.read_volatile();
+        if !is_held_for(before, own) || !compare_exchange(state, before, BUSY) {
+            return 0;
+        }
+        let is_resized = bpf_skb_change_tail(skb, (*held).len, 0) == 0;
+        let frame = (&raw const (*held).frame).cast();
+        let store = |len| bpf_skb_store_bytes(skb, 0, frame, len, BPF_F_RECOMPUTE_CSUM.into()) == 0;
+        let is_taken = is_resized && frame_len((*held).len).is_some_and(store);
+        for index in 0..5 {
+            (&raw mut (*skb).cb[index]).write_volatile((*held).tunnel[index]);
+        }
+        compare_exchange(state, BUSY, FREE);
+        is_taken.into()
+    }
+}
