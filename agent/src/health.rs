@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use itertools::EitherOrBoth::{Both, Left, Right};
 use itertools::merge_join_by;
-use landbridge_agent_mesh::{HealthOptions, NodePath, NodeRef, Prober, Reachability};
+use landbridge_agent_mesh::{HealthOptions, NodePath, NodeRef, PathMtus, Prober, Reachability};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -44,6 +44,7 @@ pub(crate) struct TargetAddresses {
 pub(crate) struct Health {
     pub(crate) reachability: Arc<Reachability>,
     pub(crate) paths: BTreeMap<NodeRef, NodePath>,
+    pub(crate) mtus: PathMtus,
     /// Whether every target has replied or timed out. False until targets are set for the first time.
     pub(crate) settled: bool,
 }
@@ -217,7 +218,8 @@ impl HealthProber {
         drop(before);
         (self.published_at, self.published_changes) =
             (Some(Instant::now()), self.prober.reachability_changes());
-        self.health.send_replace(Health { reachability, paths: self.prober.paths(), settled });
+        let paths = self.prober.paths();
+        self.health.send_replace(Health { reachability, mtus: PathMtus::of(&paths), paths, settled });
     }
 }
 
@@ -244,6 +246,7 @@ async fn any_readable(sockets: &[EchoSocket]) -> io::Result<()> {
 fn is_path_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, Interrupted, NetworkUnreachable};
     matches!(error.kind(), ConnectionRefused | HostUnreachable | Interrupted | NetworkUnreachable)
+        || error.raw_os_error() == Some(rustix::io::Errno::MSGSIZE.raw_os_error())
 }
 
 fn log_changes(before: &Reachability, now: &Reachability) {

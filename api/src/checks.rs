@@ -140,9 +140,10 @@ node while there are other backends.
 Check that UDP port 8472 is open between the nodes in both directions, and that the other node runs."
 
     MTU "M0307" Nodes "large packets arrive"
-    "Small packets arrive, and large ones get lost: connections open, and then hang.
+    "A network between the nodes has a smaller MTU than their interfaces. In tunnels, TCP adapts to it. Other large packets
+are fragmented or lost.
 
-A network between the nodes has a smaller MTU than their interfaces. Set --mtu of all agents to the smallest one."
+Set --mtu of all agents to the smallest MTU between the nodes."
 
     NODE_SYNC "M0308" Nodes "nodes have the records of all connected clusters"
     "The node does not know all pods and services of a connected cluster yet.

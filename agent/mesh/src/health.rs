@@ -42,6 +42,7 @@ use landbridge_kvstore_schema::ClusterName;
 
 pub use self::notices::Notice;
 use self::notices::NoticeQueue;
+pub use self::path_mtu::PathMtus;
 use self::roles::Role;
 use self::target::{Change, Target};
 use self::targets::Targets;

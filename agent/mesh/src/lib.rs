@@ -44,7 +44,7 @@ mod address_ranges;
 mod names;
 
 pub use announcement::address_claims::{AddressClaims, ClaimAction, MacAddress};
-pub use health::{HealthOptions, NodePath, Notice, Probe, Prober, Reachability};
+pub use health::{HealthOptions, NodePath, Notice, PathMtus, Probe, Prober, Reachability};
 pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};
 pub use mesh::{

@@ -30,7 +30,7 @@ use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
-use crate::{ApplyError, MacAddress, MapContents, MapLimits, Problem, Reachability};
+use crate::{ApplyError, MacAddress, MapContents, MapLimits, PathMtus, Problem, Reachability};
 
 pub use address_names::AddressName;
 use apply::PrivateKeys;
@@ -81,6 +81,7 @@ pub struct Mesh {
     /// Last known records of the pods in `endpoints`. The record of a pod may be deleted before the pod has ended.
     last_pods: BTreeMap<NamespacedName, LocalPod>,
     reachability: Reachability,
+    path_mtus: PathMtus,
     /// Load balancer addresses of this node that other machines have.
     address_conflicts: BTreeMap<IpAddr, MacAddress>,
     traffic: Traffic,
@@ -133,6 +134,7 @@ impl Mesh {
             endpoints: BTreeMap::new(),
             last_pods: BTreeMap::new(),
             reachability: Reachability::default(),
+            path_mtus: PathMtus::default(),
             address_conflicts: BTreeMap::new(),
             traffic: Traffic::default(),
             slow_start: SlowStart::default(),
@@ -222,6 +224,20 @@ impl Mesh {
     pub fn set_reachability(&mut self, reachability: &Reachability) {
         self.note_reachability(reachability);
         self.reachability.clone_from(reachability);
+    }
+
+    /// Sets the limits that probes have found. Returns whether they have changed.
+    pub fn set_path_mtus(&mut self, mtus: &PathMtus) -> bool {
+        let has_changed = self.path_mtus != *mtus;
+        if has_changed {
+            self.path_mtus.clone_from(mtus);
+            self.recompute();
+        }
+        has_changed
+    }
+
+    pub const fn path_mtus(&self) -> &PathMtus {
+        &self.path_mtus
     }
 
     /// Sets the load balancer addresses that this node should announce, but that other machines have.

@@ -383,6 +383,7 @@ impl Reconciler {
             self.mesh.set_reachability(&self.reachability);
             self.are_sockets_stale = true;
         }
+        let has_changed = self.mesh.set_path_mtus(&health.mtus) || has_changed;
         self.is_dirty |= has_changed || has_settled;
         has_changed || has_settled
     }
@@ -528,7 +529,7 @@ impl Reconciler {
             self.datapath.network(),
             self.endpoints.cidr(),
             pods,
-            remote_nodes,
+            remote_nodes.map(|nodes| (nodes, self.mesh.path_mtus())),
             self.inputs.announced.borrow().held.as_ref(),
             self.datapath.routes(),
         )

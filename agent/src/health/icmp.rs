@@ -9,6 +9,9 @@ use std::ops::Range;
 use std::task::{Context, Poll};
 
 use landbridge_agent_mesh::Notice;
+use rustix::net::sockopt::{
+    Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
+};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, socket_with};
 use tokio::net::UdpSocket;
 
@@ -107,6 +110,11 @@ impl EchoSocket {
         };
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = socket_with(family, SocketType::RAW, flags, Some(protocol))?;
+        // A probe keeps its size, also if a route or an ICMP error says that the path is too narrow.
+        match address {
+            IpAddr::V4(_) => set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?,
+            IpAddr::V6(_) => set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?,
+        }
         bind(&socket, &SocketAddr::new(address, 0))?;
         Ok(Self { socket: UdpSocket::from_std(socket.into())?, echo, is_ipv6: address.is_ipv6() })
     }

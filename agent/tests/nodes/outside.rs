@@ -133,6 +133,47 @@ fn a_path_that_forwards_only_smaller_packets_is_reported() {
 }
 
 #[test]
+fn tcp_adapts_to_a_path_that_fragments() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+        return;
+    }
+    let world = World::start("narrow");
+    let (there, wan) = (world.address("a2"), world.host("wan"));
+    sh(
+        &world.host("a1"),
+        &format!(
+            "sysctl -w net.ipv4.conf.all.accept_redirects=0 net.ipv4.conf.eth0.accept_redirects=0; ip route add {there} via {OUTSIDE}"
+        ),
+    );
+    sh(&wan, &format!("ip route add {there} $(ip route get {there} | grep -o 'dev [^ ]*') mtu lock 1400"));
+    let (one, two) = (world.start_agent("a1"), world.start_agent("a2"));
+    world.add_pod(&one, "a1p1");
+    let server = world.add_pod(&two, "a2p1");
+    wait_until("the route to get the limit", || {
+        (1342..=1350).any(|mtu| one.routes().contains(&format!("mtu {mtu}")))
+    });
+
+    let listener = world.host("a2p1").inside(|| TcpListener::bind((server, 0))).unwrap().unwrap();
+    let fragmented = || {
+        let counters = String::from_utf8(wan.run("nstat", ["-asz", "IpFragOKs"]).unwrap().stdout).unwrap();
+        counters.split_whitespace().nth(2).unwrap().parse::<u64>().unwrap()
+    };
+    for client in ["a1p1", "a1"] {
+        let before = fragmented();
+        let to = listener.local_addr().unwrap();
+        let mut stream =
+            world.host(client).inside(|| TcpStream::connect_timeout(&to, TIMEOUT)).unwrap().unwrap();
+        let sender =
+            std::thread::spawn(move || std::io::Write::write_all(&mut stream, &vec![0; 1 << 20]).unwrap());
+        let (mut accepted, _) = listener.accept().unwrap();
+        accepted.set_read_timeout(Some(10 * TIMEOUT)).unwrap();
+        assert_eq!(std::io::copy(&mut accepted, &mut std::io::sink()).unwrap(), 1 << 20);
+        sender.join().unwrap();
+        assert_eq!(fragmented(), before, "{client}");
+    }
+}
+
+#[test]
 fn the_mtu_flag_applies_to_pods_and_to_routes_of_the_node() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
         return;

@@ -121,4 +121,6 @@ pub struct NodeEntry {
     pub underlay: Address,
     /// ID of the node's cluster. Packets from this node may have identities of this cluster only.
     pub cluster: u32,
+    /// Largest packet in a tunnel to the node, if probes have found that the path limits it. Otherwise 0.
+    pub mtu: u32,
 }

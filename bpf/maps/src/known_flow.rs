@@ -76,7 +76,9 @@ pub struct CachedFlow {
     /// When the next packet needs a full lookup again, which keeps the connection alive. In jiffies.
     pub expires_at: u64,
     /// A [`ForwardTo`].
-    pub forward_to: u32,
+    pub forward_to: u16,
+    /// Largest packet for the tunnel; 0 for no limit.
+    pub mtu: u16,
     /// Interface index of the uplink, or of the node's end of the receiving pod's veth pair.
     pub interface: u32,
     /// Destination and source MAC address for the receiving pod, as they are in a frame.
@@ -88,7 +90,7 @@ pub struct CachedFlow {
 }
 
 /// The next hop of the packets of a flow.
-#[repr(u32)]
+#[repr(u16)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardTo {
     /// To a pod of this node.

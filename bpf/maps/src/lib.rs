@@ -135,7 +135,7 @@ map_element! {
     MasqueradeEntry => 20,
     MasqueradeKey => 40,
     NodeConfig => 248,
-    NodeEntry => 20,
+    NodeEntry => 24,
     Owner => 48,
     PolicyEntry => 4,
     PolicyKey => 16,

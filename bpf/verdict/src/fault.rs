@@ -94,8 +94,8 @@ mod tests {
 
     const CLIENT: Address = Address::from_ipv4([10, 1, 1, 10]);
     const SERVER: Address = Address::from_ipv4([10, 2, 1, 10]);
-    const NODE: NodeEntry = NodeEntry { underlay: Address::from_ipv4([172, 30, 2, 1]), cluster: 2 };
-    const OUTSIDE: NodeEntry = NodeEntry { underlay: Address([0; 16]), cluster: 0 };
+    const NODE: NodeEntry = NodeEntry { underlay: Address::from_ipv4([172, 30, 2, 1]), cluster: 2, mtu: 0 };
+    const OUTSIDE: NodeEntry = NodeEntry { underlay: Address([0; 16]), cluster: 0, mtu: 0 };
     const DEADLINE: u64 = 1000;
     const BOTH: u32 = Fault::TO | Fault::FROM;
 

@@ -2,7 +2,7 @@
 //!
 //! A message is everything behind the Ethernet header, as words in the byte order of the packet.
 
-use landbridge_bpf_maps::Address;
+use landbridge_bpf_maps::{Address, NodeEntry};
 
 use crate::packet::protocol;
 
@@ -136,6 +136,23 @@ pub(crate) fn with_checksum([a, b]: [u8; 2], sum: u64) -> [u8; 4] {
     let sum = (sum & 0xffff) + (sum >> 16);
     let [c, d] = (!(sum as u16)).to_ne_bytes();
     [a, b, c, d]
+}
+
+/// Returns the largest packet of an IP version that fits into the tunnel to a node, or 0 for no limit.
+///
+/// `overlay_mtu` is the size that the interfaces of this node allow in a tunnel over IPv4.
+#[inline(always)]
+pub fn tunnel_mtu(node: &NodeEntry, overlay_mtu: u32, version: u8) -> u32 {
+    /// An IPv6 header is longer than an IPv4 header by this many bytes.
+    const LONGER_HEADER: u32 = 20;
+    /// IPv6 senders ignore less (RFC 8201, section 4).
+    const SMALLEST6: u32 = 1280;
+    let of_interfaces =
+        if node.underlay.is_ipv4() { overlay_mtu } else { overlay_mtu.saturating_sub(LONGER_HEADER) };
+    match node.mtu {
+        0 => of_interfaces,
+        of_path => of_interfaces.min(if version == 4 { of_path } else { of_path.max(SMALLEST6) }),
+    }
 }
 
 #[cfg(test)]

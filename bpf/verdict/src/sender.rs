@@ -83,8 +83,8 @@ mod tests {
         ]);
         let range = CidrKey { prefix_len: IPV4_PREFIX_BITS + 24, address: v4([10, 2, 1, 0]) };
         tables.prefixes.insert(range, IpcacheEntry { identity: 2 << SHIFT, node });
-        tables.nodes.insert(node, NodeEntry { underlay: NODE, cluster: 2 });
-        tables.nodes.insert(NodeNumber(2), NodeEntry { underlay: OTHER_NODE, cluster: 3 });
+        tables.nodes.insert(node, NodeEntry { underlay: NODE, cluster: 2, mtu: 0 });
+        tables.nodes.insert(NodeNumber(2), NodeEntry { underlay: OTHER_NODE, cluster: 3, mtu: 0 });
         tables.nodes.insert(NodeNumber(7), NodeEntry::default());
         tables
     }

@@ -138,7 +138,7 @@ fn node(flags: u32, rules: u32) -> Result<Trial> {
     let far = IpcacheEntry { identity: (2 << SHIFT) + 300, node: NodeNumber(1) };
     trial.maps.ipcache().upsert(&FAR.into(), &far)?;
     let underlay = Address::from(Ipv4Addr::new(172, 30, 2, 1));
-    trial.maps.nodes().set(NodeNumber(1), NodeEntry { underlay, cluster: 2 })?;
+    trial.maps.nodes().set(NodeNumber(1), NodeEntry { underlay, cluster: 2, mtu: 0 })?;
     let allow = PolicyEntry { verdict: PolicyVerdict::Allow as u8, ..PolicyEntry::default() };
     let any_peer = PolicyKey { set, kind: PeerKind::Any as u8, ..PolicyKey::default() };
     let peers = identity::FIRST_ALLOCATED..identity::FIRST_ALLOCATED + rules.saturating_sub(1);

@@ -133,7 +133,7 @@ fn icmp_errors_are_accepted_only_from_routers_on_the_path() {
         [(1, 2), (2, 3)].into_iter().zip([far, lost].into_iter().zip(gateways).zip(ends))
     {
         let node = NodeNumber(number);
-        trial.maps.nodes().set(node, NodeEntry { underlay: end.into(), cluster }).unwrap();
+        trial.maps.nodes().set(node, NodeEntry { underlay: end.into(), cluster, mtu: 0 }).unwrap();
         for (address, identity) in [(pod, identity_of(cluster, 300)), (gateway, identity::REMOTE_NODE)] {
             trial.maps.ipcache().upsert(&address.into(), &IpcacheEntry { identity, node }).unwrap();
         }

@@ -124,7 +124,7 @@ fn fill(trial: &mut Trial) {
         let entry = IpcacheEntry { identity: identity_of(2, 300), node: NodeNumber(node) };
         tables.ipcache().upsert(&address.into(), &entry).unwrap();
     }
-    tables.nodes().set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2 }).unwrap();
+    tables.nodes().set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2, mtu: 0 }).unwrap();
     for (protocol, verdict) in [(UDP, PolicyVerdict::Deny), (ICMP, PolicyVerdict::Allow)] {
         let key =
             PolicyKey { set: PolicySet(9), protocol, kind: PeerKind::Any as u8, ..PolicyKey::default() };

@@ -50,7 +50,7 @@ fn fill(trial: &mut Trial) {
     tables.endpoints().upsert(&NEIGHBOUR.into(), &pod(7, 301, 9)).unwrap();
     let far = IpcacheEntry { identity: identity_of(2, 300), node: NodeNumber(1) };
     tables.ipcache().upsert(&FAR.into(), &far).unwrap();
-    tables.nodes().set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2 }).unwrap();
+    tables.nodes().set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2, mtu: 0 }).unwrap();
     let this_node = IpcacheEntry { identity: identity::HOST, node: NodeNumber::NONE };
     tables.ipcache().upsert(&NODE.into(), &this_node).unwrap();
 }

@@ -364,7 +364,7 @@ impl Node {
 
     /// Sets the underlay address of the other node.
     pub(super) fn set_underlay(&mut self, address: IpAddr, cluster: u32) {
-        self.datapath.nodes().set(PEER, NodeEntry { underlay: address.into(), cluster }).unwrap();
+        self.datapath.nodes().set(PEER, NodeEntry { underlay: address.into(), cluster, mtu: 0 }).unwrap();
     }
 
     /// Enforces these rules for a pod.

@@ -286,7 +286,11 @@ fn entries_of_external_clients_are_counted() {
     fill(&mut trial);
     let far = IpcacheEntry { identity: identity_of(2, 300), node: NodeNumber(1) };
     trial.maps.ipcache().upsert(&FAR.into(), &far).unwrap();
-    trial.maps.nodes().set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2 }).unwrap();
+    trial
+        .maps
+        .nodes()
+        .set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2, mtu: 0 })
+        .unwrap();
     // A pod of this node sees the client's address, one of another node sees the address of this node.
     for (port, backend, clients) in [(81, PODS[0], 10), (82, FAR, 20)] {
         let key = ServiceKey {

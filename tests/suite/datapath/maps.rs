@@ -75,7 +75,7 @@ fn entries_are_read_back_by_the_next_process() {
     datapath.ip_blocks().upsert(&block.0, &block.1).unwrap();
     datapath.routers().upsert(&one, &one).unwrap();
 
-    let there = NodeEntry { underlay: one, cluster: 2 };
+    let there = NodeEntry { underlay: one, cluster: 2, mtu: 0 };
     datapath.nodes().set(NodeNumber(5), there).unwrap();
     datapath.nodes().set(NodeNumber(6), there).unwrap();
     datapath.nodes().clear(NodeNumber(6)).unwrap();
@@ -243,7 +243,7 @@ fn a_pinned_map_of_another_shape_is_refused() {
     let open = |options: &_| node.inside(|| Datapath::open(options)).unwrap();
     drop(open(&options).unwrap());
     let maps = version_folder(&options.pins).join("maps");
-    std::fs::rename(maps.join("NODES"), maps.join("BACKENDS")).unwrap();
+    std::fs::rename(maps.join("CONNECTED"), maps.join("BACKENDS")).unwrap();
     let error = open(&options).unwrap_err();
     assert!(
         matches!(&error, DatapathError::MapMismatch { path, .. } if path.ends_with("BACKENDS")),

@@ -1,7 +1,14 @@
 //! Finds the largest packet that a path forwards.
 //!
 //! Some networks forward small packets only, and drop the fragments of others without an error. TCP connections open
-//! there, and then hang.
+//! there, and then hang. Others fragment them, which is slow. Probes must not be fragmented, so that both kinds drop them.
+
+use std::collections::BTreeMap;
+
+use landbridge_kvstore_schema::ClusterName;
+
+use super::NodePath;
+use crate::NodeRef;
 
 /// Every IPv4 host accepts packets of this size in bytes (RFC 791).
 const SMALLEST: u16 = 576;
@@ -9,6 +16,27 @@ const SMALLEST: u16 = 576;
 const LOST: u8 = 3;
 /// The search ends when it is as exact as this, in bytes.
 const STEP: u16 = 8;
+
+/// The largest packet in bytes that all paths to a cluster forward, for clusters with a limit.
+///
+/// In a large mesh, a node probes few nodes of each cluster often enough to find it. So it applies to the others, too.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PathMtus(BTreeMap<ClusterName, u16>);
+
+impl PathMtus {
+    pub fn of(paths: &BTreeMap<NodeRef, NodePath>) -> Self {
+        let mut limits = BTreeMap::new();
+        for (node, mtu) in paths.iter().filter_map(|(node, path)| Some((node, path.mtu?))) {
+            let limit = limits.entry(node.cluster.clone()).or_insert(mtu);
+            *limit = mtu.min(*limit);
+        }
+        Self(limits)
+    }
+
+    pub fn get(&self, cluster: &ClusterName) -> Option<u16> {
+        self.0.get(cluster).copied()
+    }
+}
 
 /// The search for the largest packet, by halving.
 #[derive(Clone, Copy, Debug)]
@@ -20,16 +48,18 @@ pub(super) struct PathMtu {
     /// The smallest size that was not. Larger than `full` if there is none.
     fails: u16,
     lost: u8,
+    /// Whether packets of the full size were lost again after the search. On a lossy path, they were lost by chance.
+    is_confirmed: bool,
 }
 
 impl PathMtu {
     pub(super) const fn new(full: u16) -> Self {
-        Self { full, works: SMALLEST, fails: full.saturating_add(1), lost: 0 }
+        Self { full, works: SMALLEST, fails: full.saturating_add(1), lost: 0, is_confirmed: false }
     }
 
     /// The size of the next probe. If the result is known, it is the full size again, in case the path has changed.
     pub(super) const fn next_len(self) -> u16 {
-        if self.fails > self.full || self.limit().is_some() {
+        if self.fails > self.full || self.has_ended() {
             self.full
         } else {
             self.works + (self.fails - self.works) / 2
@@ -50,13 +80,18 @@ impl PathMtu {
         self.lost += 1;
         if self.lost >= LOST {
             self.lost = 0;
+            self.is_confirmed = self.has_ended();
             self.fails = self.fails.min(len);
         }
     }
 
     /// The largest packet that the path forwards, if it is smaller than it should be.
     pub(super) const fn limit(self) -> Option<u16> {
-        if self.fails <= self.full && self.fails - self.works <= STEP { Some(self.works) } else { None }
+        if self.is_confirmed { Some(self.works) } else { None }
+    }
+
+    const fn has_ended(self) -> bool {
+        self.fails <= self.full && self.fails.saturating_sub(self.works) <= STEP
     }
 }
 
@@ -65,6 +100,16 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn probes_that_were_lost_by_chance_set_no_limit() {
+        let mut path = PathMtu::new(1450);
+        (0..LOST).for_each(|_| path.on_loss(1450));
+        for _ in 0..16 {
+            path.on_reply(path.next_len());
+            assert_eq!(path.limit(), None);
+        }
+    }
 
     proptest! {
         /// Whatever the path forwards, and although single probes get lost.

@@ -35,7 +35,7 @@ impl NodeNumbers {
             used: BTreeMap::new(),
             gaps: (1..end).map(NodeNumber).filter(|number| !found.contains_key(number)).collect(),
             end,
-            found: found.into_iter().map(|(number, entry)| (entry, number)).collect(),
+            found: found.into_iter().map(|(number, entry)| (NodeEntry { mtu: 0, ..entry }, number)).collect(),
         }
     }
 
@@ -92,5 +92,5 @@ impl NodeNumbers {
 
 /// The entry of `node` in the `NODES` array.
 pub(crate) fn entry(node: &MeshNode) -> NodeEntry {
-    NodeEntry { underlay: Address::from(node.underlay), cluster: u32::from(node.cluster_id.get()) }
+    NodeEntry { underlay: Address::from(node.underlay), cluster: u32::from(node.cluster_id.get()), mtu: 0 }
 }

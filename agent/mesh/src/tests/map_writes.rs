@@ -71,7 +71,7 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
                     .map(|(number, moved)| {
                         let last = u8::try_from(*number).unwrap() + if *moved { 100 } else { 0 };
                         let underlay = Address::from_ipv4([172, 30, 0, last]);
-                        (NodeNumber(*number), NodeEntry { underlay, cluster: 1 })
+                        (NodeNumber(*number), NodeEntry { underlay, cluster: 1, mtu: 0 })
                     })
                     .collect(),
                 endpoints: endpoints

@@ -43,7 +43,7 @@ fn nodes_have_entries_for_their_addresses_and_pod_cidrs() {
     let expected_nodes =
         [(1, "172.30.1.2", 1), (2, "172.30.2.1", 2), (3, "172.30.2.2", 2), (4, "172.30.3.1", 3)];
     let expected_nodes = expected_nodes.map(|(number, underlay, cluster)| {
-        (NodeNumber(number), NodeEntry { underlay: address(underlay), cluster })
+        (NodeNumber(number), NodeEntry { underlay: address(underlay), cluster, mtu: 0 })
     });
     assert_eq!(desired.nodes, BTreeMap::from(expected_nodes));
     for ip in ["172.30.1.1", "10.1.1.1", "10.1.1.2"] {
@@ -194,7 +194,7 @@ fn records_can_have_cidrs() {
 #[test]
 fn nodes_keep_their_numbers() {
     // After a restart, nodes keep the numbers from the map. New nodes fill the gaps.
-    let entry = |underlay: &str, cluster| NodeEntry { underlay: address(underlay), cluster };
+    let entry = |underlay: &str, cluster| NodeEntry { underlay: address(underlay), cluster, mtu: 0 };
     let found = BTreeMap::from([
         (NodeNumber(2), entry("172.30.3.1", 3)),
         (NodeNumber(7), entry("172.30.2.1", 2)),

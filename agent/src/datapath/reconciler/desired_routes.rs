@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use landbridge_agent_mesh::MeshNode;
+use landbridge_agent_mesh::{MeshNode, PathMtus};
 use landbridge_kvstore_schema::IpPrefix;
 
 use crate::host::node_network::NodeNetwork;
@@ -25,7 +25,7 @@ pub(super) fn desired_routes(
     network: NodeNetwork,
     cidr: PodCidr,
     pods: impl Iterator<Item = (IpAddr, u32)>,
-    remote_nodes: Option<&[MeshNode]>,
+    remote_nodes: Option<(&[MeshNode], &PathMtus)>,
     announced: Option<&BTreeSet<IpAddr>>,
     current: &RouteTable,
 ) -> RouteTable {
@@ -38,7 +38,7 @@ pub(super) fn desired_routes(
     let mut routes = match (network.routing, remote_nodes) {
         // The network between the nodes has these routes.
         (Routing::Direct, _) => RouteTable::new(),
-        (Routing::Overlay, Some(nodes)) => through_overlay(network, cidr, nodes),
+        (Routing::Overlay, Some((nodes, mtus))) => through_overlay(network, cidr, nodes, mtus),
         (Routing::Overlay, None) => kept(true).collect(),
     };
     if let Some(announced) = announced {
@@ -56,16 +56,21 @@ pub(super) fn desired_routes(
     routes
 }
 
-fn through_overlay(network: NodeNetwork, cidr: PodCidr, nodes: &[MeshNode]) -> RouteTable {
+fn through_overlay(network: NodeNetwork, cidr: PodCidr, nodes: &[MeshNode], mtus: &PathMtus) -> RouteTable {
     let router = |prefix: &IpPrefix| {
         let mut routers = cidr.of_each_family(cidr.router());
         routers.find(|router| router.is_ipv4() == prefix.network().is_ipv4())
     };
-    let prefixes = nodes.iter().flat_map(|node| &node.pod_cidrs);
-    let routes = prefixes.filter_map(|prefix| {
+    let prefixes = nodes
+        .iter()
+        .flat_map(|node| node.pod_cidrs.iter().map(|prefix| (prefix, mtus.get(&node.name.cluster))));
+    let routes = prefixes.filter_map(|(prefix, path_mtu)| {
         // Without an address of this family, no pod of this node can send packets there.
         let source = Some(router(prefix)?);
-        Some((*prefix, Route { interface: Some(network.overlay), source, mtu: Some(network.overlay_mtu) }))
+        // IPv6 needs 1,280 bytes (RFC 8200, section 5).
+        let smallest = if prefix.network().is_ipv4() { 0 } else { 1280 };
+        let mtu = path_mtu.map_or(u32::MAX, u32::from).max(smallest).min(network.overlay_mtu);
+        Some((*prefix, Route { interface: Some(network.overlay), source, mtu: Some(mtu) }))
     });
     routes.collect()
 }
@@ -108,7 +113,7 @@ mod tests {
 
     #[test]
     fn routes_lead_to_local_pods_and_through_the_overlay_to_other_nodes() {
-        let nodes = [remote_node()];
+        let (nodes, mtus) = ([remote_node()], PathMtus::default());
         let [v4, v6, both] = ["10.1.1.0/24", "fd10:1:1::/64", "10.1.1.0/24,fd10:1:1::/64"].map(cidr);
         let announced = BTreeSet::from(["192.0.2.7", "2001:db8::7"].map(|ip| ip.parse().unwrap()));
         let none = BTreeSet::new();
@@ -125,7 +130,7 @@ mod tests {
             shown(&desired_routes(network(routing), cidr, pods, nodes, announced, &current))
         };
         let routes = |routing, cidr, nodes| routes_with(routing, cidr, nodes, Some(&none));
-        let of_node = Some(&nodes[..]);
+        let of_node = Some((&nodes[..], &mtus));
         let [own, pod] = ["unreachable 10.1.1.0/24", "10.1.1.3/32 dev 3"];
         assert_eq!(routes(Routing::Direct, v4, of_node), [own, pod]);
         assert_eq!(routes(Routing::Overlay, v4, of_node), [own, pod, "10.1.2.0/24 dev 7"]);

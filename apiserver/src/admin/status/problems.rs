@@ -132,8 +132,8 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             }
             for (other, path) in paths.iter().filter(|(_, path)| path.mtu > 0) {
                 problems.push(&checks::MTU, format!(
-                    "packets from node {node} to node {other} of cluster {cluster} get lost if they have more than {} \
-                     bytes; set --mtu of all agents to the smallest MTU between the nodes",
+                    "packets from node {node} to node {other} of cluster {cluster} do not fit into the path if they have \
+                     more than {} bytes; set --mtu of all agents to the smallest MTU between the nodes",
                     path.mtu
                 ));
             }

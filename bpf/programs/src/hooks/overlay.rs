@@ -18,7 +18,7 @@ use crate::packet::icmp_error::reply_with_error;
 use crate::packet::policy::check_endpoint;
 use crate::packet::probes::{is_probe, reply_to_probe};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
-use crate::packet::tunnel::{TUNNEL_KEY_SET, TunnelKey, node_underlay, set_tunnel_key};
+use crate::packet::tunnel::{TUNNEL_KEY_SET, TunnelKey, node_underlay, set_tunnel_key, set_tunnel_key_with};
 use crate::services::nat::{forget_external_flow, reverse_dnat_external};
 use crate::state::masquerade::may_be_external;
 use crate::state::metrics::count;
@@ -93,7 +93,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
             &flow,
             status,
             generation,
-            (Hook::FromOverlay, ForwardTo::Pod, Some(receiver), Some(tunnel_source), claimed),
+            (Hook::FromOverlay, ForwardTo::Pod, Some(receiver), Some((tunnel_source, 0)), claimed),
         );
         trace(ctx, &flow, TracePoint::ToEndpoint, IN, (claimed, receiver.identity), status);
         return Ok(action);
@@ -170,7 +170,10 @@ fn egress(ctx: &TcContext) -> Outcome {
     if receiver.node == NodeNumber::NONE {
         return dropped(Reason::NO_TUNNEL_ENDPOINT);
     }
-    set_tunnel_key(ctx, &node_underlay(receiver.node).or_drop(OUT)?, sender).or_drop(OUT)?;
+    // Probes measure which packets fit into the path.
+    let may_fragment = !(flow.may_be_probe() && receiver.identity == identity::REMOTE_NODE);
+    set_tunnel_key_with(ctx, &node_underlay(receiver.node).or_drop(OUT)?, sender, may_fragment)
+        .or_drop(OUT)?;
     count(Reason::FORWARDED, OUT, ctx.len());
     trace_untracked(ctx, &flow, TracePoint::ToOverlay, OUT, (sender, receiver.identity));
     Ok(PASS)

@@ -10,7 +10,7 @@ use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, Scope, Translated, icmp_error::IcmpError, identity::is_allocated, packet::protocol,
 };
 
-use crate::config::{is_direct, overlay_interface, overlay_mtu, overlay_port, to_underlay};
+use crate::config::{is_direct, overlay_interface, overlay_port, to_underlay};
 use crate::hooks::external_services::decrement_ttl;
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
@@ -144,11 +144,11 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     }
     let is_outside = destination.node == NodeNumber::NONE;
     let mut underlay = Address::default();
-    let mut target = sender.identity;
+    let (mut target, mut mtu) = (sender.identity, 0);
     // The rest is the same for all ways, because the verifier follows each of them to the end.
     let (forward_to, point) = if !is_outside && !is_direct() {
         underlay = node_underlay(destination.node).or_drop(OUT)?;
-        let mtu = tunnel_mtu(&underlay, overlay_mtu());
+        mtu = tunnel_mtu(destination.node, &flow);
         if !is_translated && mtu != 0 && is_too_big(ctx, &flow, mtu) {
             let error = IcmpError::PacketTooBig(mtu as u16);
             return Ok(drop_with_error(ctx, &flow, sender, error, Reason::FRAGMENTATION_NEEDED));
@@ -176,7 +176,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         }
     };
     count(Reason::FORWARDED, OUT, len);
-    let cached = (Hook::FromPod, forward_to, None, Some(&underlay), target);
+    let cached = (Hook::FromPod, forward_to, None, Some((&underlay, mtu as u16)), target);
     cache_flow(ctx, &flow, status, generation, cached);
     trace(ctx, &flow, point, OUT, identities, status);
     Ok(match forward_to {

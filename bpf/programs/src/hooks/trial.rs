@@ -22,7 +22,7 @@ pub fn no_op(_: TcContext) -> i32 {
 /// Benchmark: a program that only sends the packet into a tunnel.
 #[classifier]
 pub fn encapsulate(ctx: TcContext) -> i32 {
-    if !write_key(ctx.skb.skb, &Address::from_ipv4([172, 30, 2, 1]), identity::FIRST_ALLOCATED) {
+    if !write_key(ctx.skb.skb, &Address::from_ipv4([172, 30, 2, 1]), identity::FIRST_ALLOCATED, 0) {
         return DROP;
     }
     // SAFETY: the helper takes two numbers.

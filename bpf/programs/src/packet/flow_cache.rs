@@ -25,14 +25,14 @@ use landbridge_bpf_verdict::{
     packet::{ETHERNET_LEN, protocol},
 };
 
-use crate::config::{is_direct, overlay_interface, overlay_mtu, overlay_port, to_underlay};
+use crate::config::{is_direct, overlay_interface, overlay_port, to_underlay};
 use crate::packet::frame::{
     Linear, OrDrop, Outcome, PASS, arrival_interface, finish, interface, mac_addresses_of, redirect_to_pod,
     write_hop_direct,
 };
 use crate::packet::tail_calls::tail_call;
 use crate::packet::tunnel::TUNNEL_KEY_SET;
-use crate::packet::tunnel::{TunnelKey, read_key, tunnel_mtu, write_key};
+use crate::packet::tunnel::{TunnelKey, read_key, write_key};
 use crate::state::metrics::count;
 
 #[btf_map]
@@ -123,7 +123,7 @@ const fn is_uplink(hook: u8) -> bool {
 /// Whether a packet is too big for the tunnel of its flow.
 #[inline(always)]
 fn exceeds_mtu(ctx: &TcContext, cached: &CachedFlow, headers: &Headers) -> bool {
-    let mtu = tunnel_mtu(&cached.tunnel_remote, overlay_mtu());
+    let mtu = u32::from(cached.mtu);
     if mtu == 0 || ctx.len() <= mtu + ETHERNET_LEN as u32 {
         return false;
     }
@@ -157,7 +157,7 @@ fn forward(ctx: &TcContext, hook: Hook, cached: &CachedFlow, headers: &Headers) 
     }
     match cached.forward_to {
         TUNNEL => {
-            if !write_key(ctx.skb.skb, &cached.tunnel_remote, cached.identity) {
+            if !write_key(ctx.skb.skb, &cached.tunnel_remote, cached.identity, 0) {
                 return Err(Reason::WRITE_FAILED).or_drop(Direction::Egress);
             }
             ctx.set_mark(TUNNEL_KEY_SET);
@@ -174,34 +174,38 @@ fn forward(ctx: &TcContext, hook: Hook, cached: &CachedFlow, headers: &Headers) 
     }
 }
 
-const POD: u32 = ForwardTo::Pod as u32;
-const TUNNEL: u32 = ForwardTo::Tunnel as u32;
-const UPLINK: u32 = ForwardTo::Uplink as u32;
-const PASS_THROUGH: u32 = ForwardTo::PassThrough as u32;
+const POD: u16 = ForwardTo::Pod as u16;
+const TUNNEL: u16 = ForwardTo::Tunnel as u16;
+const UPLINK: u16 = ForwardTo::Uplink as u16;
+const PASS_THROUGH: u16 = ForwardTo::PassThrough as u16;
 
 /// Caches how a packet was forwarded, unless the next packets of its flow need the slow path. `target` is the index of
-/// the uplink, or the identity for the tunnel.
+/// the uplink, or the identity for the tunnel. `tunnel` is its other end and its MTU.
 #[inline(always)]
 pub fn cache_flow(
     ctx: &TcContext,
     flow: &Flow,
     status: ConntrackStatus,
     generation: u32,
-    (hook, action, pod, tunnel, target): (Hook, ForwardTo, Option<&Endpoint>, Option<&Address>, u32),
+    (hook, action, pod, tunnel, target): (Hook, ForwardTo, Option<&Endpoint>, Option<(&Address, u16)>, u32),
 ) {
     // Saves a function call for most first packets, which are the slowest.
     if status.contains(ConntrackStatus::UPDATED) && flow.policy_protocol != protocol::TCP {
         return;
     }
     let interface = u64::from(arrival_of(ctx, hook));
-    let packed = interface | (action as u64) << 32 | (hook as u64) << 40 | u64::from(status.0) << 48;
+    let packed = interface
+        | (action as u64) << 32
+        | (hook as u64) << 36
+        | u64::from(status.0) << 40
+        | tunnel.map_or(0, |(_, mtu)| u64::from(mtu)) << 48;
     let pod = pod.map_or(core::ptr::null(), core::ptr::from_ref);
-    let tunnel = tunnel.map_or(core::ptr::null(), core::ptr::from_ref);
+    let tunnel = tunnel.map_or(core::ptr::null(), |(end, _)| core::ptr::from_ref(end));
     cache_flow_global(flow, packed, u64::from(generation) | u64::from(target) << 32, pod, tunnel);
 }
 
-/// See [`cache_flow`]. `packed` has the interface (32 bits), the action, the hook and the conntrack status (8
-/// bits each); `generation_and_target` has 32 bits for each.
+/// See [`cache_flow`]. `packed` has the interface (32 bits), the action and the hook (4 each), the conntrack status (8)
+/// and the MTU (16); `generation_and_target` has 32 bits for each.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn cache_flow_global(
@@ -216,10 +220,10 @@ pub extern "C" fn cache_flow_global(
         return 0;
     };
     let generation = generation_and_target as u32;
-    if !is_cacheable(flow, ConntrackStatus((packed >> 48) as u8), generation) {
+    if !is_cacheable(flow, ConntrackStatus((packed >> 40) as u8), generation) {
         return 0;
     }
-    let (hook, action) = ((packed >> 40) as u8, (packed >> 32) as u32 & 0xff);
+    let (hook, action) = ((packed >> 36) as u8 & 0xf, (packed >> 32) as u16 & 0xf);
     let mut key = flow_key(flow, packed as u32, hook);
     // Pods may use the tunnel port, too. Their packets are not merged with those of the tunnel, and not
     // cached.
@@ -234,7 +238,7 @@ pub extern "C" fn cache_flow_global(
     cached.generation = generation;
     // SAFETY: the helper only reads the clock.
     cached.expires_at = unsafe { bpf_jiffies64() } + LIFETIME;
-    cached.forward_to = action;
+    (cached.forward_to, cached.mtu) = (action, (packed >> 48) as u16);
     let target = (generation_and_target >> 32) as u32;
     (cached.identity, cached.interface) = (target, target);
     if let Some(pod) = pod {

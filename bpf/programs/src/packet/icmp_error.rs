@@ -8,7 +8,7 @@ use landbridge_bpf_verdict::{
     packet::{ETHERNET_LEN, TYPE_IPV4, protocol},
 };
 
-use crate::config::{is_direct, overlay_mtu, router, router6};
+use crate::config::{is_direct, router, router6};
 use crate::packet::events;
 use crate::packet::frame::set_host_packet;
 use crate::packet::tunnel::{node_underlay, tunnel_mtu};
@@ -39,7 +39,8 @@ pub fn tunnel_mtu_error(ctx: &TcContext, flow: &Flow, node: NodeNumber) -> Resul
     if is_direct() || node == NodeNumber::NONE {
         return Ok(None);
     }
-    let mtu = tunnel_mtu(&node_underlay(node)?, overlay_mtu());
+    node_underlay(node)?;
+    let mtu = tunnel_mtu(node, flow);
     Ok((mtu != 0 && is_too_big(ctx, flow, mtu)).then_some(IcmpError::PacketTooBig(mtu as u16)))
 }
 

@@ -8,8 +8,9 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use landbridge_bpf_maps::{Address, NodeNumber, Reason};
-use landbridge_bpf_verdict::Ipcache;
+use landbridge_bpf_verdict::{Flow, Ipcache, icmp_error};
 
+use crate::config::overlay_mtu;
 use crate::state::tables::Maps;
 
 /// Mark of packets that [`from_pod`](crate::hooks::pod::from_pod) has already given a tunnel key. Other processes of
@@ -19,6 +20,7 @@ pub const TUNNEL_KEY_SET: u32 = 0x4c42_0001;
 /// The key has IPv6 addresses.
 const BPF_F_TUNINFO_IPV6: u64 = 1;
 const BPF_F_ZERO_CSUM_TX: u64 = 2;
+const BPF_F_DONT_FRAGMENT: u64 = 4;
 /// The bytes of a [`bpf_tunnel_key`] that the programs use: all before the local address.
 ///
 /// The struct got that address in Linux 6.0 (commit 26101f5ab6bd). Older kernels refuse its full size with `EINVAL`, and
@@ -27,8 +29,6 @@ const KEY_SIZE: u32 = offset_of!(bpf_tunnel_key, __bindgen_anon_3) as u32;
 const _: () = assert!(KEY_SIZE == 28);
 /// Time to live of the outer packet.
 const TUNNEL_TTL: u8 = 64;
-/// An IPv6 header is longer than an IPv4 header by this many bytes.
-const LONGER_HEADER: u32 = 20;
 
 /// Returns the underlay address of a node.
 ///
@@ -42,16 +42,36 @@ pub fn node_underlay(node: NodeNumber) -> Result<Address, Reason> {
     }
 }
 
-/// Returns the largest packet that fits into a tunnel to an underlay address. `mtu` is the value for IPv4.
+/// Returns the largest packet of a flow that fits into the tunnel to a node, or 0 for no limit.
 #[inline(always)]
-pub fn tunnel_mtu(underlay: &Address, mtu: u32) -> u32 {
-    if underlay.is_ipv4() { mtu } else { mtu.saturating_sub(LONGER_HEADER) }
+pub fn tunnel_mtu(node: NodeNumber, flow: &Flow) -> u32 {
+    tunnel_mtu_global(node.0, flow.version.into()) as u32
+}
+
+/// See [`tunnel_mtu`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn tunnel_mtu_global(node: u32, version: u32) -> u64 {
+    Maps.node(NodeNumber(node))
+        .map_or(0, |node| icmp_error::tunnel_mtu(&node, overlay_mtu(), version as u8).into())
 }
 
 /// Sets the remote node and the identity for a packet to the tunnel interface.
 #[inline(always)]
 pub fn set_tunnel_key(ctx: &TcContext, underlay: &Address, identity: u32) -> Result<(), Reason> {
-    match set_tunnel_key_global(ctx.skb.skb, underlay, identity) {
+    set_tunnel_key_with(ctx, underlay, identity, true)
+}
+
+/// Like [`set_tunnel_key`]. Without `may_fragment`, a router drops the packet if it is too big for the path.
+#[inline(always)]
+pub fn set_tunnel_key_with(
+    ctx: &TcContext,
+    underlay: &Address,
+    identity: u32,
+    may_fragment: bool,
+) -> Result<(), Reason> {
+    let flags = if may_fragment { 0 } else { BPF_F_DONT_FRAGMENT };
+    match set_tunnel_key_global(ctx.skb.skb, underlay, identity, flags) {
         0 => Ok(()),
         _ => Err(Reason::WRITE_FAILED),
     }
@@ -60,22 +80,27 @@ pub fn set_tunnel_key(ctx: &TcContext, underlay: &Address, identity: u32) -> Res
 /// See [`set_tunnel_key`]. Returns 0 on success.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn set_tunnel_key_global(skb: *mut __sk_buff, underlay: *const Address, identity: u32) -> u64 {
+pub extern "C" fn set_tunnel_key_global(
+    skb: *mut __sk_buff,
+    underlay: *const Address,
+    identity: u32,
+    flags: u64,
+) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(underlay) = (unsafe { underlay.as_ref() }) else { return 1 };
-    u64::from(!write_key(skb, underlay, identity))
+    u64::from(!write_key(skb, underlay, identity, flags))
 }
 
 /// See [`set_tunnel_key`], without a function call. Returns false if the kernel refuses.
 #[inline(always)]
-pub fn write_key(skb: *mut __sk_buff, underlay: &Address, identity: u32) -> bool {
+pub fn write_key(skb: *mut __sk_buff, underlay: &Address, identity: u32, flags: u64) -> bool {
     let mut key = empty_tunnel_key();
     key.tunnel_id = identity;
     key.tunnel_ttl = TUNNEL_TTL;
     let flags = if let Some(underlay) = underlay.ipv4() {
         // The only address in host byte order.
         key.__bindgen_anon_1.remote_ipv4 = u32::from_be_bytes(underlay);
-        BPF_F_ZERO_CSUM_TX
+        flags | BPF_F_ZERO_CSUM_TX
     } else {
         key.__bindgen_anon_1.remote_ipv6 = underlay.words();
         // With a checksum: an IPv6 header has none of its own. RFC 6935 makes it optional, but receivers may

@@ -185,7 +185,7 @@ pub(super) fn load_datapath(
 pub(super) fn add_other_node(network: &Network, datapath: &mut Datapath, other: u8, pods: u8) -> Result<()> {
     let host = network.lab.host(&format!("a{other}"))?;
     let underlay = v4(host.node_addresses().context("a node has addresses")?.underlay());
-    datapath.nodes().set(PEER, NodeEntry { underlay: underlay.into(), cluster: 1 })?;
+    datapath.nodes().set(PEER, NodeEntry { underlay: underlay.into(), cluster: 1, mtu: 0 })?;
     for number in 1..=pods {
         let pod = network.lab.host(&format!("a{other}p{number}"))?;
         let address = v4(pod.addresses().context("a pod has addresses")?);

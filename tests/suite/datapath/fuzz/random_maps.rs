@@ -193,7 +193,10 @@ pub(super) fn random_model(random: &mut Rng, config: NodeConfig, now: Duration) 
             continue;
         }
         let underlay = underlay(random, number.to_le_bytes()[0]);
-        model.tables.nodes.insert(NodeNumber(number), NodeEntry { underlay, cluster: random.u32(1..4) });
+        model.tables.nodes.insert(
+            NodeNumber(number),
+            NodeEntry { underlay, cluster: random.u32(1..4), mtu: pick(random, &[0, 0, 600, 1300]) },
+        );
     }
     for _ in 0..random.u8(..12) {
         let (key, entry) = any_rule(random);

@@ -270,8 +270,12 @@ impl Model {
         flow: &Flow,
         node: NodeNumber,
     ) -> Result<Option<IcmpError>, Dropped> {
-        let remote = self.tunnel_to(node)?;
-        let mtu = self.config.overlay_mtu - if remote.is_ipv4() { 0 } else { 20 };
+        self.tunnel_to(node)?;
+        let mtu = landbridge_bpf_verdict::icmp_error::tunnel_mtu(
+            &self.tables.nodes[&node],
+            self.config.overlay_mtu,
+            flow.version,
+        );
         let is_whole = flow.version != 4 || out.frame[20] & 0x40 != 0;
         let is_large = is_whole && out.frame.len() > 14 + mtu as usize;
         Ok(is_large.then(|| IcmpError::PacketTooBig(u16::try_from(mtu).expect("an MTU has 16 bits"))))

@@ -40,7 +40,11 @@ fn node(build: Build) -> Trial {
     }
     let far = IpcacheEntry { identity: identity_of(2, 300), node: NodeNumber(1) };
     trial.maps.ipcache().upsert(&FAR.into(), &far).unwrap();
-    trial.maps.nodes().set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2 }).unwrap();
+    trial
+        .maps
+        .nodes()
+        .set(NodeNumber(1), NodeEntry { underlay: UNDERLAY.into(), cluster: 2, mtu: 0 })
+        .unwrap();
     trial
 }
 

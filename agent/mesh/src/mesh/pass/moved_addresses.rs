@@ -7,7 +7,6 @@ use landbridge_kvstore_schema::{ClusterName, IpPrefix};
 
 use super::{Changes, Difference, NodeChange};
 use crate::address_ranges::{Range, Ranges};
-use crate::nodes::numbers;
 use crate::nodes::topology::Topology;
 use crate::records::Records;
 use crate::{MapContents, Mesh};
@@ -111,12 +110,12 @@ impl Mesh {
         }
         let before = || nodes.iter().filter_map(|change| change.before.as_ref());
         let after = || nodes.iter().filter_map(|change| change.after.as_ref());
-        part.nodes.extend(self.with_numbers(before()).map(|(number, node)| (number, numbers::entry(node))));
+        part.nodes.extend(self.with_numbers(before()).map(|(number, node)| (number, self.node_entry(node))));
         // As in a computation of everything, the nodes of this cluster come first.
         let (local, others): (Vec<_>, Vec<_>) =
             after().partition(|node| node.name.cluster == self.local.cluster);
         for node in local.into_iter().chain(others) {
-            desired.nodes.insert(self.numbers.add(node)?, numbers::entry(node));
+            desired.nodes.insert(self.numbers.add(node)?, self.node_entry(node));
         }
         for gone in nodes.iter().filter(|change| change.after.is_none()) {
             self.numbers.release(&gone.name);

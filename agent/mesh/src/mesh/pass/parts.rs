@@ -16,6 +16,10 @@ use crate::services::{host_ports, node_ports};
 use crate::{Mesh, Problem, ServiceSpec, policy};
 
 impl Mesh {
+    pub(super) fn node_entry(&self, node: &MeshNode) -> NodeEntry {
+        NodeEntry { mtu: self.path_mtus.get(&node.name.cluster).map_or(0, u32::from), ..numbers::entry(node) }
+    }
+
     /// Leaves out this node, and others without a number.
     pub(super) fn with_numbers<'a>(
         &self,
@@ -31,7 +35,7 @@ impl Mesh {
         let problem =
             |node: &MeshNode| Problem::NoNodeNumber { node: node.name.clone(), limit: NODES_LEN - 1 };
         self.last_pass.node_problems = without_number.map(problem).collect();
-        self.with_numbers(topology.nodes()).map(|(number, node)| (number, numbers::entry(node))).collect()
+        self.with_numbers(topology.nodes()).map(|(number, node)| (number, self.node_entry(node))).collect()
     }
 
     /// Computes the `IPCACHE` map, after [`Mesh::number_nodes`].
