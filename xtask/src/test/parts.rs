@@ -84,7 +84,7 @@ const PARTS: &[Part] = &[
         "kubernetes",
         Level::Full,
         &[Need::Setup(Extra::Kubernetes)],
-        &["pods_have_the_network_that_kubernetes_defines"],
+        &["pods_have_the_network_that_kubernetes_defines", "proxies::kube_proxy_follows_the_model"],
     )
     .with_root(),
     part(
