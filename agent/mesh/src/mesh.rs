@@ -332,6 +332,12 @@ impl Mesh {
         self.other_nodes(&self.current_topology()).cloned().collect()
     }
 
+    /// Returns a function that says whether an address is that of a node, or in its pod CIDRs.
+    pub fn is_in_mesh(&self) -> impl Fn(IpAddr) -> bool {
+        let topology = self.current_topology();
+        move |ip| topology.node_with(ip).is_some()
+    }
+
     /// Numbers of the [lost](Reachability::lost) nodes.
     pub fn lost_nodes(&self) -> BTreeSet<NodeNumber> {
         self.reachability.lost.iter().filter_map(|node| self.numbers.get(node)).collect()

@@ -284,13 +284,13 @@ impl NodeState<'_> {
     }
 
     fn stale_connections(self, connections: &[ServiceConnection]) -> Vec<bool> {
-        let lost = self.mesh.lost_nodes();
+        let (lost, is_in_mesh) = (self.mesh.lost_nodes(), self.mesh.is_in_mesh());
         let is_stale = |connection: &ServiceConnection| {
             let SocketTranslation { service: address, service_port: port, backend, backend_port } =
                 connection.translation;
             let protocol = connection.protocol;
             let service = ServiceKey { address, port, protocol, scope: ServiceKey::INTERNAL };
-            self.datapath.maps().is_stale(&service, backend, backend_port, &lost)
+            self.datapath.maps().is_stale(&service, backend, backend_port, &lost, |at| is_in_mesh(at.into()))
         };
         connections.iter().map(is_stale).collect()
     }

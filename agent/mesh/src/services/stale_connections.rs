@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | accepts new connections | stays | stays |
 //! | accepts none (draining, not ready, not preferred, unreachable) | stays | is closed |
-//! | is deleted, or on a lost node | is closed | is closed |
+//! | is a deleted pod, or on a lost node | is closed | is closed |
 //!
 //! A connected UDP socket would otherwise send to the old backend forever (the datapath moves those of pods), and a TCP connection would hang
 //! for minutes until it times out. Connections stay if the service has no other backend, or no longer exists.
@@ -20,13 +20,14 @@ const TCP: u8 = 6;
 impl MapContents {
     /// Whether a connection from `service` to the backend at `address` and `port` has to be closed.
     ///
-    /// `port` is in network byte order.
+    /// `port` is in network byte order. `is_in_mesh` says whether an address is that of a node, or in its pod CIDRs.
     pub fn is_stale(
         &self,
         service: &ServiceKey,
         address: Address,
         port: [u8; 2],
         lost: &BTreeSet<NodeNumber>,
+        is_in_mesh: impl FnOnce(Address) -> bool,
     ) -> bool {
         let Some(spec) = self.frontend(service) else { return false };
         let is_in_use =
@@ -34,7 +35,11 @@ impl MapContents {
         if spec.backends.is_empty() || is_in_use {
             return false;
         }
-        let is_gone = self.ipcache.get(&address).is_none_or(|entry| lost.contains(&entry.node));
+        let is_gone = match self.ipcache.get(&address) {
+            Some(entry) => lost.contains(&entry.node),
+            // Nothing tells whether a host outside of the mesh is still there.
+            None => is_in_mesh(address),
+        };
         service.protocol != TCP || is_gone
     }
 
@@ -80,11 +85,16 @@ mod tests {
         Ipv4Addr::new(10, 2, 1, last).into()
     }
 
+    fn is_in_mesh(address: Address) -> bool {
+        address != pod(5)
+    }
+
     fn service(protocol: u8) -> ServiceKey {
         ServiceKey { address: Ipv4Addr::new(10, 96, 0, 1).into(), port: [0, 80], protocol, scope: 0 }
     }
 
     /// A service with these backends. Pods 1 and 2 are on node 1, pod 3 is on node 2, pod 4 does not exist.
+    /// The fifth address is outside of the mesh.
     fn maps(backends: &[u8]) -> MapContents {
         let on = |node| IpcacheEntry { identity: 300, node: NodeNumber(node) };
         let backends: Vec<Backend> = backends.iter().map(|last| Backend::new(pod(*last), PORT, 1)).collect();
@@ -105,11 +115,16 @@ mod tests {
             ("is on another node", 3, &none, false, true),
             ("is on a lost node", 3, &second, true, true),
             ("is deleted", 4, &none, true, true),
+            ("is outside", 5, &none, false, true),
         ] {
-            let is_stale = |protocol| maps(&[1]).is_stale(&service(protocol), pod(backend), PORT, lost);
+            let is_stale =
+                |protocol| maps(&[1]).is_stale(&service(protocol), pod(backend), PORT, lost, is_in_mesh);
             assert_eq!((is_stale(6), is_stale(17)), (tcp, udp), "{what}");
         }
-        assert!(maps(&[1]).is_stale(&service(17), pod(1), [0, 1], &none), "another port is another backend");
+        assert!(
+            maps(&[1]).is_stale(&service(17), pod(1), [0, 1], &none, is_in_mesh),
+            "another port is another backend"
+        );
     }
 
     #[test]
@@ -121,8 +136,9 @@ mod tests {
         let spec = maps.services.remove(&service(17)).unwrap();
         maps.services.insert(called(ServiceKey::NODE_PORT), spec);
         maps.services.insert(ServiceKey::node_address(other), ServiceSpec::default());
-        let is_stale =
-            |address, backend| maps.is_stale(&called(address), pod(backend), PORT, &BTreeSet::new());
+        let is_stale = |address, backend| {
+            maps.is_stale(&called(address), pod(backend), PORT, &BTreeSet::new(), is_in_mesh)
+        };
         assert!(is_stale(node, 2) && !is_stale(node, 1));
         assert!(is_stale(other, 2) && !is_stale(foreign, 2));
         assert!(!is_stale(service(17).address, 2), "not the address of a node");
@@ -144,9 +160,12 @@ mod tests {
     fn connections_without_an_alternative_stay() {
         for protocol in [6, 17] {
             let lost = BTreeSet::from([NodeNumber(1)]);
-            assert!(!maps(&[]).is_stale(&service(protocol), pod(1), PORT, &lost), "no other backend");
+            assert!(
+                !maps(&[]).is_stale(&service(protocol), pod(1), PORT, &lost, is_in_mesh),
+                "no other backend"
+            );
             let empty = MapContents::default();
-            assert!(!empty.is_stale(&service(protocol), pod(1), PORT, &lost), "no service");
+            assert!(!empty.is_stale(&service(protocol), pod(1), PORT, &lost, is_in_mesh), "no service");
         }
     }
 }
