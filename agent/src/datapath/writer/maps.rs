@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use landbridge_agent_mesh::{MapContents, MapWrite, ServiceSpec};
 use landbridge_bpf_loader::{Datapath, DatapathMaps, MapError, MapSizes};
 use landbridge_bpf_maps::identity;
+use landbridge_bpf_verdict::packet::protocol::UDP;
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::MapUsage;
 use tracing::{info, warn};
@@ -142,7 +143,12 @@ impl Maps {
 
     fn write_as_one_change(&mut self, writes: &[MapWrite]) -> Outcome {
         let Self { datapath, actual, .. } = self;
-        if writes.iter().all(is_service_write) {
+        // Services are not in the flow cache, but the packets of a UDP socket to a backend that it loses now are.
+        let moves_sockets = |write: &MapWrite| {
+            matches!(write, MapWrite::SetService(key, _) if key.protocol == UDP)
+                && actual.can_make_stale(write)
+        };
+        if writes.iter().all(|write| is_service_write(write) && !moves_sockets(write)) {
             return write_all(datapath, actual, writes);
         }
         let written = datapath.change(|tables| write_all(tables, actual, writes));
@@ -190,7 +196,6 @@ const fn is_policy_write(write: &MapWrite) -> bool {
     }
 }
 
-/// Returns whether a write cannot change the verdict on a known flow.
 const fn is_service_write(write: &MapWrite) -> bool {
     matches!(write, MapWrite::SetService(..) | MapWrite::RemoveService(_))
 }
