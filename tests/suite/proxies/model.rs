@@ -122,6 +122,7 @@ pub(super) fn generate(count: usize, is_landbridge: bool) -> Vec<Step> {
         Step::Set(Backend::Outside, Condition::Ready),
         Step::SetAll(Condition::Ready),
         Step::Set(Backend::Outside, Condition::NotReady),
+        Step::Set(Backend::FarPod, Condition::Terminating),
         Step::SetAll(Condition::Terminating),
         Step::SetAll(Condition::Ending),
         Step::SetAll(Condition::Ready),

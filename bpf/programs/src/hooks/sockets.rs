@@ -26,8 +26,8 @@ use landbridge_bpf_verdict::packet::protocol;
 use crate::config::{has_socket_errors, is_for_host_sockets_only, namespace};
 use crate::packet::events::{trace_socket, wants_arrivals};
 use crate::services::sockets::{
-    connect_translation, find_session, forget_connect, forget_sessions, forget_udp_peer, store_connect,
-    store_udp_peer, udp_peer,
+    connect_translation, find_session, forget_connect, forget_sessions, forget_udp_peer, may_be_own,
+    store_connect, store_udp_peer, udp_peer,
 };
 use crate::services::{find_service, has_backend_of, select_backend};
 use crate::state::metrics::count;
@@ -153,6 +153,11 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
             return refuse(ctx, cookie, protocol, &translation);
         };
         (translation.backend, translation.backend_port) = (chosen.address, chosen.port);
+        // Packets of a pod to itself pass no program, which could move them to another backend later.
+        if connects && protocol == protocol::UDP && may_be_own(ctx.sock_addr, &translation) && is_of_pod() {
+            forget_connect(cookie);
+            return PROCEED;
+        }
     }
     #[cfg(feature = "trial")]
     if crate::trial::has_fault(landbridge_bpf_maps::InjectedFault::WrongReverseEntry) {

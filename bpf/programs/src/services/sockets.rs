@@ -9,9 +9,9 @@
 //! | connected, on the node | the agent closes it, because no program translates the node's packets |
 
 use aya_ebpf::{
-    bindings::__sk_buff,
+    bindings::{__sk_buff, bpf_sock_addr, bpf_sock_tuple},
     btf_maps::{Array, LruHashMap},
-    helpers::bpf_get_socket_cookie,
+    helpers::{bpf_get_socket_cookie, bpf_sk_lookup_udp, bpf_sk_release},
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
@@ -20,6 +20,7 @@ use landbridge_bpf_maps::{
 use landbridge_bpf_verdict::{Flow, packet::protocol, stack::reloaded};
 
 use crate::state::metrics::is_written;
+use crate::state::tables::endpoint;
 
 #[btf_map]
 static CONNECTED: Array<ConnectedSocket, { CONNECTED_LEN as usize }> = Array::new();
@@ -101,6 +102,35 @@ pub fn translation_of_sender(skb: *mut __sk_buff, flow: &Flow) -> Option<&'stati
         false => return None,
     };
     (found.backend == flow.destination && found.backend_port == flow.destination_port).then_some(found)
+}
+
+/// Whether the backend may be the calling pod itself: it is on this node, and the caller has a UDP socket at its port.
+#[inline(always)]
+pub fn may_be_own(caller: *mut bpf_sock_addr, translation: &SocketTranslation) -> bool {
+    const CURRENT_NAMESPACE: u64 = u64::MAX;
+    if endpoint(&translation.backend).is_none() {
+        return false;
+    }
+    let (words @ [.., last], port) =
+        (translation.backend.words(), u16::from_ne_bytes(translation.backend_port));
+    // SAFETY: the tuple has only integers, and is valid for both sizes. A socket that is found has to be released.
+    unsafe {
+        let mut tuple: bpf_sock_tuple = core::mem::zeroed();
+        let both = &mut tuple.__bindgen_anon_1;
+        let size = if translation.backend.is_ipv4() {
+            (both.ipv4.daddr, both.ipv4.dport) = (last, port);
+            size_of_val(&both.ipv4)
+        } else {
+            (both.ipv6.daddr, both.ipv6.dport) = (words, port);
+            size_of_val(&both.ipv6)
+        };
+        let socket = bpf_sk_lookup_udp(caller.cast(), &mut tuple, size as u32, CURRENT_NAMESPACE, 0);
+        if socket.is_null() {
+            return false;
+        }
+        bpf_sk_release(socket.cast());
+    }
+    true
 }
 
 /// The key of the service that a UDP socket has called.
