@@ -8,6 +8,7 @@
 //! Client and server share one CPU. The results are medians of all repeats. Policy and connection tracking of
 //! Landbridge are on. Contenders take turns, so that changes of the machine's speed affect all.
 
+mod full_tables;
 mod kube_proxy;
 pub(crate) mod load;
 mod node;
@@ -67,6 +68,8 @@ enum Case {
     Services,
     /// Latency and throughput between pods
     Paths,
+    /// New connections while closed ones fill the tables
+    FullTables,
     /// Time to write BPF maps
     Updates,
     /// The cost of 10,000 policies, compared with an earlier build of the agent
@@ -96,6 +99,9 @@ impl Args {
         }
         if is_wanted(Case::Paths) {
             rows.extend(paths::rows(scale)?);
+        }
+        if is_wanted(Case::FullTables) {
+            rows.push(full_tables::row(scale)?);
         }
         if is_wanted(Case::Updates) {
             rows.extend(updates::rows()?);
