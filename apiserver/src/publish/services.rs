@@ -80,6 +80,8 @@ impl<'a> ServiceBackends<'a> {
                 "external IPs are turned off in this cluster; an administrator can set externalIPs.enabled, or --external-ips"
             } else if facts.cidrs.load_balancers.contains(address) {
                 "it is in the load balancer pool; use type LoadBalancer, and request it with loadBalancerIP"
+            } else if facts.cidrs.service_cidrs().chain(facts.cidrs.pods.iter().copied()).any(|own| own.contains(address)) {
+                "it is in a service CIDR or pod CIDR of this cluster"
             } else if !cidrs.is_empty() && !cidrs.iter().any(|cidr| cidr.contains(address)) {
                 "it is not in the allowed ranges; an administrator can add it to externalIPs.cidrs, or --external-ip-cidr"
             } else if called.any(|called| kubernetes_api.contains(&called)) {

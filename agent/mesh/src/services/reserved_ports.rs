@@ -42,9 +42,10 @@ impl ReservedPorts<'_> {
     pub(crate) fn keeps(self, service: &LocalService, frontend: &ServiceKey) -> bool {
         let address = IpAddr::from(frontend.address);
         // A load balancer may assign the addresses of nodes, and then its administrator knows of it.
-        let is_ssh = (frontend.protocol, u16::from_be_bytes(frontend.port)) == (TCP, SSH_PORT)
-            && !service.external.assigned.contains(&address);
-        self.has(frontend) || self.is_pod(address) || is_ssh && self.is_node(address)
+        let is_declared = !service.external.assigned.contains(&address) && !frontend.is_node_port();
+        let is_ssh = (frontend.protocol, u16::from_be_bytes(frontend.port)) == (TCP, SSH_PORT);
+        let is_of_node = is_declared && (is_ssh || ServiceKey::is_in_node_port_range(frontend.port));
+        self.has(frontend) || self.is_pod(address) || is_of_node && self.is_node(address)
     }
 
     /// Whether an address is in the pod CIDR of a node of the mesh.

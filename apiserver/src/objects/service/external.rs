@@ -127,7 +127,8 @@ pub(super) fn external_ips(
     let confirmed = if has_load_balancer { load_balancer_addresses(object)? } else { Vec::new() };
     let declared = spec.external_ips.iter().flatten();
     let declared = declared.filter(|text| !confirmed.iter().any(|(_, confirmed)| confirmed == text));
-    Ok(declared.filter_map(|text| text.parse().ok()).collect())
+    // An address that is missing here counts as assigned by a load balancer. So both read it in the same way.
+    declared.map(|text| ip(&FieldPath::of(&["spec", "externalIPs"]), text)).collect()
 }
 
 /// `is_needed`: the load balancer must know which nodes have backends.

@@ -213,6 +213,25 @@ fn external_ips_stay_in_their_ranges_and_away_from_the_kubernetes_api() {
 }
 
 #[test]
+fn the_rules_for_external_ips_hold_for_each_spelling_of_an_address() {
+    let mut facts = facts("a", 1);
+    for (is_enabled, spelled, address, reason) in [
+        (false, "::ffff:198.51.100.7", "198.51.100.7", "turned off"),
+        (false, "198.051.100.007", "198.51.100.7", "turned off"),
+        (true, "10.96.7.7", "10.96.7.7", "service CIDR"),
+        (true, "::ffff:10.1.200.7", "10.1.200.7", "pod CIDR"),
+    ] {
+        facts.external_ips.is_enabled = is_enabled;
+        let (found, problems) =
+            publish(&objects(&service(&format!(", externalIPs: ['{spelled}']"), "")), &facts);
+        assert!(
+            !found[LOCAL].contains(address) && problems.concat().contains(reason),
+            "{spelled}: {problems:?}"
+        );
+    }
+}
+
+#[test]
 fn external_ips_cannot_claim_addresses_of_the_pool() {
     let claim = service(", externalIPs: [192.0.2.1, 192.0.2.2, 198.51.100.7]", "");
     let balanced = service(", type: LoadBalancer", "").replace("name: web", "name: zoo");
