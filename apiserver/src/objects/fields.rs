@@ -133,6 +133,31 @@ pub(super) fn ip(path: &FieldPath, text: &str) -> Result<IpAddr, FieldError> {
     Ok(address.to_canonical())
 }
 
+/// Warns of each annotation that nearly has one of the `known` names, and of a value of `switches` that is neither true nor false.
+///
+/// Other programs have annotations, too, so that an unknown one is no mistake.
+pub(super) fn check_annotations(
+    annotations: &BTreeMap<String, String>,
+    known: &[&str],
+    switches: &[&str],
+    warnings: &mut Warnings,
+) {
+    for (name, value) in annotations {
+        let field = || FieldPath::of(&["metadata", "annotations"]).field(name);
+        let names = || known.iter().chain(switches);
+        // The distance takes quadratic time.
+        let is_near =
+            |known: &&&str| known.len().abs_diff(name.len()) <= 2 && strsim::osa_distance(known, name) <= 2;
+        if switches.contains(&name.as_str()) {
+            if !["true", "false"].iter().any(|valid| value.eq_ignore_ascii_case(valid)) {
+                warnings.push(field().error(format!("{value:?} counts as false, use \"true\" or \"false\"")));
+            }
+        } else if let Some(meant) = names().find(is_near).filter(|_| !known.contains(&name.as_str())) {
+            warnings.push(field().error(format!("unknown annotation, use {meant}")));
+        }
+    }
+}
+
 pub(super) fn port(path: &FieldPath, number: i32) -> Result<NonZeroU16, FieldError> {
     let port = u16::try_from(number).ok().and_then(NonZeroU16::new);
     port.ok_or_else(|| path.error(format!("invalid port {number}, use 1 to 65535")))

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use landbridge_kvstore_schema::ObjectName;
 
 use super::annotations::GLOBAL_NAMESPACE;
-use super::fields::{FieldError, Warnings, labels, namespace_name};
+use super::fields::{FieldError, Warnings, check_annotations, labels, namespace_name};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {
@@ -22,8 +22,12 @@ pub struct Namespace {
 impl Namespace {
     /// # Errors
     /// [`FieldError`] with the first invalid field.
-    pub fn from_kubernetes(object: types::Namespace, _: &mut Warnings) -> Result<Option<Self>, FieldError> {
+    pub fn from_kubernetes(
+        object: types::Namespace,
+        warnings: &mut Warnings,
+    ) -> Result<Option<Self>, FieldError> {
         let annotations = object.metadata.annotations.unwrap_or_default();
+        check_annotations(&annotations, &[], &[GLOBAL_NAMESPACE], warnings);
         Ok(Some(Self {
             name: namespace_name(object.metadata.name.as_deref(), "name")?,
             labels: labels(object.metadata.labels)?,

@@ -169,14 +169,15 @@ impl DeclaredObject<'_> {
     /// Kinds that we do not read are ignored, but a typo must not switch a policy off in silence.
     ///
     /// # Errors
-    /// If the kind differs from a supported one of its API version by case, or by one letter.
+    /// If the kind differs from a supported one of its API version by case, or by one letter; two if it is long.
     pub(super) fn check_spelling(&self) -> Result<(), ManifestError> {
         let TypeMeta { api_version, kind } = &self.object_type;
         let meant = Kind::ALL.iter().find(|known| {
             known.is_in_manifests()
                 && known.api_version() == api_version
                 && known.name() != kind
-                && strsim::osa_distance(&known.name().to_lowercase(), &kind.to_lowercase()) <= 1
+                && strsim::osa_distance(&known.name().to_lowercase(), &kind.to_lowercase())
+                    <= if known.name().len() < 10 { 1 } else { 2 }
         });
         let Some(meant) = meant else { return Ok(()) };
         let message = format!("{api_version} has no kind {kind}, use {}", meant.name());

@@ -10,8 +10,12 @@ use super::external::{ServiceType, external, external_ips, load_balancers, node_
 use super::load_balancer::validation::load_balancer;
 use super::load_balancing::{failover_settings, load_balancing};
 use super::types;
-use crate::objects::annotations::{AFFINITY, GLOBAL, SHARED};
-use crate::objects::fields::{FieldError, FieldPath, Warnings, labels, namespaced_name, port, protocol};
+use crate::objects::annotations::{
+    AFFINITY, ALGORITHM, GLOBAL, MIN_HEALTHY, ORDER, SHARED, SLOW_START, WEIGHTS,
+};
+use crate::objects::fields::{
+    FieldError, FieldPath, Warnings, check_annotations, labels, namespaced_name, port, protocol,
+};
 use crate::objects::{RequestedNodePort, Service, ServicePort, TargetPort, TrafficDistribution};
 
 /// Label of services for another proxy (KEP-2447).
@@ -36,6 +40,8 @@ impl Service {
         let cluster_ips = cluster_ips(spec, service_type)?;
         let external = external(&object, spec, service_type, &cluster_ips, warnings)?;
         let annotations = object.metadata.annotations.clone().unwrap_or_default();
+        let known = [AFFINITY[0], AFFINITY[1], ALGORITHM, WEIGHTS, ORDER, MIN_HEALTHY, SLOW_START];
+        check_annotations(&annotations, &known, [GLOBAL, SHARED].as_flattened(), warnings);
         let found = |names: [&'static str; 2]| {
             names.into_iter().find_map(|name| Some((name, annotations.get(name)?.to_ascii_lowercase())))
         };

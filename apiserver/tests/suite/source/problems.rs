@@ -195,6 +195,25 @@ fn an_invalid_annotation_is_reported_and_the_service_is_used() {
 }
 
 #[test]
+fn misspelled_annotations_are_reported() {
+    for (kind, annotation, expected) in [
+        ("Service", "service.cilium.io/shard: 'false'", Some("use service.cilium.io/shared")),
+        ("Service", "service.cillium.io/global: 'true'", Some("use service.cilium.io/global")),
+        ("Service", "landbridge.io/weight: a=1", Some("use landbridge.io/weights")),
+        ("Service", "service.cilium.io/global: 'yes'", Some("counts as false")),
+        ("Service", "service.cilium.io/global: 'True'", None),
+        ("Service", "service.cilium.io/global-sync-endpoint-slices: 'true'", None),
+        ("Namespace", "clustermesh.cilium.io/globl: 'false'", Some("use clustermesh.cilium.io/global")),
+    ] {
+        let metadata = format!("{{name: web, annotations: {{{annotation}}}}}");
+        let spec = if kind == "Service" { "spec: {ports: [{port: 80}]}" } else { "" };
+        let found = problems(&check(&format!("apiVersion: v1\nkind: {kind}\nmetadata: {metadata}\n{spec}")));
+        assert_eq!(found.len(), usize::from(expected.is_some()), "{annotation}: {found:?}");
+        assert!(found.concat().contains(expected.unwrap_or_default()), "{found:?}");
+    }
+}
+
+#[test]
 fn invalid_load_balancing_settings_are_reported() {
     let found = |annotation: &str, spec: &str| {
         let text = format!(
