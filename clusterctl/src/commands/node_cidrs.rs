@@ -1,6 +1,7 @@
 //! `clusterctl node-cidrs`: changes where a peer may have nodes.
 
 use std::process::ExitCode;
+use std::str::FromStr;
 
 use clap::{ArgGroup, Args};
 use landbridge_api::admin::{ChangeNodeCidrsRequest, ChangeNodeCidrsResponse};
@@ -26,10 +27,10 @@ pub(crate) struct NodeCidrs {
     #[arg(add = clusters())]
     peer: String,
     /// Allow nodes in these CIDRs
-    #[arg(long, value_name = "CIDR", value_delimiter = ',', group = "change")]
+    #[arg(long, value_name = "CIDR", value_parser = cidr, value_delimiter = ',', group = "change")]
     add: Vec<IpPrefix>,
     /// No longer allow nodes in these CIDRs
-    #[arg(long, value_name = "CIDR", value_delimiter = ',', group = "change")]
+    #[arg(long, value_name = "CIDR", value_parser = cidr, value_delimiter = ',', group = "change")]
     remove: Vec<IpPrefix>,
     /// Also remove a CIDR that has nodes. Their pods become unreachable
     #[arg(long, requires = "remove")]
@@ -38,14 +39,24 @@ pub(crate) struct NodeCidrs {
     contexts: Contexts,
 }
 
+/// A CIDR with a shorter prefix has more than the nodes of a cluster.
+const WIDE: u8 = 16;
+
 const EXAMPLES: &str = "\
 Examples:
   # Cluster b gets a node pool in another subnet
   clusterctl node-cidrs a b --add 10.20.64.0/20";
 
+/// Parses a CIDR, or a single address.
+fn cidr(text: &str) -> Result<IpPrefix, <IpPrefix as FromStr>::Err> {
+    text.parse().map(IpPrefix::host).or_else(|_| text.parse())
+}
+
 impl NodeCidrs {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let context = self.contexts.find(&self.cluster)?;
+        let wide: Vec<_> =
+            self.add.iter().filter(|cidr| cidr.len() < WIDE).map(ToString::to_string).collect();
         let [add, remove] =
             [self.add, self.remove].map(|cidrs| cidrs.iter().map(ToString::to_string).collect());
         let (peer, force) = (escaped(&self.peer), self.force);
@@ -58,7 +69,7 @@ impl NodeCidrs {
             let nodes = listed(&refused_nodes);
             if !refused_nodes.is_empty() && !force {
                 eprintln!(
-                    "{} nothing changed: {peer} has nodes at {nodes}; --force cuts them off",
+                    "{} nothing changed: {peer} has nodes at {nodes}; --add their subnets in the same command, or --force cuts them off",
                     Mark::Bad
                 );
                 return Ok(ExitCode::from(REFUSED));
@@ -68,6 +79,9 @@ impl NodeCidrs {
                 Mark::Good,
                 listed(&node_cidrs)
             ))?;
+            if !wide.is_empty() {
+                print_line(format_args!("  {peer} can now take the traffic to any host in {}", listed(&wide)))?;
+            }
             if !refused_nodes.is_empty() {
                 print_line(format_args!("  it refuses those at {nodes}"))?;
             }
