@@ -71,7 +71,10 @@ impl Mesh {
                 format!(
                     "has no backend of cluster {cluster}, which shares no service with this name{elsewhere}"
                 ),
-                format!("create Service {name} in cluster {cluster}, or {}", global_advice(name, cluster)),
+                format!(
+                    "create Service {name} in cluster {cluster}, or {}; neither it nor its namespace may be private there",
+                    global_advice(name, cluster)
+                ),
             ),
             Some(there) if there.backend_count() == 0 => (
                 format!("has no backend of cluster {cluster}: none is ready there{elsewhere}"),
