@@ -44,10 +44,11 @@ use crate::preflight;
 use crate::server::GrpcServer;
 use crate::server::node_api::{NodeService, NodeSocket};
 use crate::services::address_announcer::AddressAnnouncer;
+use crate::services::backend_health::OutlierDetector;
 use crate::services::health_check_ports;
 use crate::services::kube_proxy_ports;
 use crate::services::slow_start_file::SlowStartFile;
-use crate::services::sockets::SocketTerminator;
+use crate::services::sockets::{DrainedSockets, SocketTerminator};
 use crate::status::map_pressure::MapPressure;
 use crate::status::metrics::{NodeMetrics, register_pass_duration};
 use crate::status::report::{ReportSources, Reporter};
@@ -76,6 +77,8 @@ pub struct Agent {
     server: GrpcServer,
     reporter: Reporter,
     sockets: SocketTerminator,
+    drained_sockets: DrainedSockets,
+    outliers: OutlierDetector,
     slow_start_file: SlowStartFile,
     node_api: (NodeService, NodeSocket),
     status_server: StatusServer,
@@ -168,16 +171,25 @@ impl Agent {
         let (endpoints, endpoint_requests) = EndpointClient::new();
         let (faults, fault_requests) = FaultClient::new();
         let (status, sync_status) = watch::channel(SyncStatus::default());
-        let (view, queries) = NodeView::new(sync_status);
+        let (service_health, service_reports) = watch::channel(Arc::default());
+        let (view, queries) = NodeView::new(sync_status, service_reports);
+        let backend_health = datapath.take_backend_health().context("the health of backends has a reader")?;
+        let outliers = OutlierDetector::new(backend_health, view.clone(), service_health);
+        let (drained_sockets, drained_connections) = DrainedSockets::new(view.clone());
         let (probe_targets, probed) = watch::channel(Targets::new());
         let (health_checks, open_ports) = watch::channel(HealthChecks::new());
         let (socket_checks, checks) = watch::channel(());
         let (slow_start_file, slow_starts) = SlowStartFile::open(&config.state_dir);
         let (announcer, announced, addresses) = AddressAnnouncer::new(&uplinks)?;
         let this_node = NodeRef { cluster: config.cluster.clone(), node: config.node.clone() };
-        let (prober, health) =
-            HealthProber::new(this_node.clone(), cidr.of_each_family(cidr.router()), network.pod_mtu, probed)
-                .context("cannot open a raw socket for probes")?;
+        let (prober, health) = HealthProber::new(
+            this_node.clone(),
+            cidr.of_each_family(cidr.router()),
+            network.pod_mtu,
+            config.max_round_trip,
+            probed,
+        )
+        .context("cannot open a raw socket for probes")?;
         let mut registry = landbridge_daemon::metrics::registry("agent", env!("CARGO_PKG_VERSION"));
 
         let subnets = uplinks.subnets(&netlink.host_addresses().await?);
@@ -219,13 +231,16 @@ impl Agent {
         let (monitor, flows, audited) =
             Monitor::new(events, resolver, recorder, config.policy_audit_mode, config.events_per_second);
         let (certificate_renewal, certificate_request) = certificate_renewal(&config, &client).unzip();
+        let sockets = SocketTerminator::new(connected, view.clone(), checks);
         let sources = ReportSources {
+            aborted_connections: sockets.terminated(),
             certificate_request,
             certificate: config.store.tls.map(CertificateState::new),
             view: view.clone(),
             health,
             faults,
             subnets,
+            drained_connections,
             audited: config.policy_audit_mode.then_some(audited),
             maps: MapPressure::new(usage, config.map_sizes)?,
         };
@@ -239,7 +254,9 @@ impl Agent {
             client,
             store_events,
             reconciler,
-            sockets: SocketTerminator::new(connected, view.clone(), checks),
+            sockets,
+            drained_sockets,
+            outliers,
             slow_start_file,
             prober,
             health_checks: open_ports,
@@ -292,6 +309,8 @@ impl Agent {
             std::future::pending().await
         });
         tasks.spawn_cancellable("socket termination", async move { self.sockets.run().await });
+        tasks.spawn_cancellable("drained backends", async move { self.drained_sockets.run().await });
+        tasks.spawn_cancellable("outlier detection", async move { self.outliers.run().await });
         if let Some((dirs, socket)) = self.cni_installation {
             tasks.spawn_cancellable("CNI installation", dirs.keep_installed(socket, self.view.clone()));
         }

@@ -132,6 +132,15 @@ pub struct Args {
     /// subtracts the size of tunnel headers. It applies to new pods.
     #[arg(long, env = "LANDBRIDGE_AGENT_MTU", value_name = "BYTES", help_heading = "Network")]
     mtu: Option<u32>,
+    /// New connections avoid nodes with a longer round trip, while services have other backends
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_MAX_ROUND_TRIP",
+        value_name = "DURATION",
+        default_value = "400ms",
+        help_heading = "Network"
+    )]
+    max_round_trip: humantime::Duration,
     /// How packets reach pods on other nodes
     #[arg(
         long,
@@ -414,6 +423,8 @@ pub struct Config {
     pub uplinks: Vec<String>,
     /// Replaces the MTU of the uplinks, in bytes.
     pub mtu: Option<u32>,
+    /// A path with a longer round trip is slow.
+    pub max_round_trip: Duration,
     /// How programs attach to interfaces. `None` for the best way that the kernel supports.
     pub attachment: Option<Attachment>,
     pub routing: Routing,
@@ -475,6 +486,7 @@ impl TryFrom<Args> for Config {
             cgroup: args.cgroup,
             uplinks: args.uplinks,
             mtu: args.mtu,
+            max_round_trip: args.max_round_trip.into(),
             attachment: match args.tc {
                 TcMode::Auto => None,
                 TcMode::Tcx => Some(Attachment::Tcx),

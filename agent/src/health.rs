@@ -22,7 +22,8 @@ use std::time::{Duration, Instant};
 
 use itertools::EitherOrBoth::{Both, Left, Right};
 use itertools::merge_join_by;
-use landbridge_agent_mesh::{HealthOptions, NodePath, NodeRef, PathMtus, Prober, Reachability};
+use landbridge_agent_mesh::{HealthOptions, NodePath, NodeRef, PathMtus, PathQuality, Prober, Reachability};
+use landbridge_kvstore_schema::ClusterName;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -45,6 +46,7 @@ pub(crate) struct Health {
     pub(crate) reachability: Arc<Reachability>,
     pub(crate) paths: BTreeMap<NodeRef, NodePath>,
     pub(crate) mtus: PathMtus,
+    pub(crate) quality: PathQuality,
     /// Whether every target has replied or timed out. False until targets are set for the first time.
     pub(crate) settled: bool,
 }
@@ -61,6 +63,7 @@ const REPLY_BATCH_LEN: usize = 256;
 pub(crate) struct HealthProber {
     /// One for each IP family of the pods.
     sockets: Vec<EchoSocket>,
+    cluster: ClusterName,
     prober: Prober,
     /// Probed nodes by health address and by router address.
     nodes: BTreeMap<IpAddr, NodeRef>,
@@ -84,9 +87,11 @@ impl HealthProber {
         this_node: NodeRef,
         routers: impl Iterator<Item = IpAddr>,
         packet_len: u32,
+        max_round_trip: Duration,
         targets: watch::Receiver<Targets>,
     ) -> io::Result<(Self, watch::Receiver<Health>)> {
-        let (health, results) = watch::channel(Health::default());
+        let (health, results) =
+            watch::channel(Health { quality: PathQuality::unproven(), ..Health::default() });
         let [.., high, low] = std::process::id().to_be_bytes();
         let echo = Echo {
             // 0 is that of notices.
@@ -96,7 +101,11 @@ impl HealthProber {
         let packet_len = u16::try_from(packet_len).unwrap_or(u16::MAX);
         let task = Self {
             sockets: routers.map(|router| EchoSocket::open(router, echo)).collect::<Result<_, _>>()?,
-            prober: Prober::new(HealthOptions { packet_len, ..HealthOptions::default() }, this_node),
+            cluster: this_node.cluster.clone(),
+            prober: Prober::new(
+                HealthOptions { packet_len, max_round_trip, ..HealthOptions::default() },
+                this_node,
+            ),
             nodes: BTreeMap::new(),
             targets,
             probed: None,
@@ -215,11 +224,19 @@ impl HealthProber {
             reachability = Arc::new(self.prober.reachability());
             log_changes(&before.reachability, &reachability);
         }
+        let paths = self.prober.paths();
+        let quality = before.quality.next(&self.cluster, &paths);
+        log_quality(&before.quality, &quality, &reachability);
         drop(before);
         (self.published_at, self.published_changes) =
             (Some(Instant::now()), self.prober.reachability_changes());
-        let paths = self.prober.paths();
-        self.health.send_replace(Health { reachability, mtus: PathMtus::of(&paths), paths, settled });
+        self.health.send_replace(Health {
+            reachability,
+            mtus: PathMtus::of(&paths),
+            quality,
+            paths,
+            settled,
+        });
     }
 }
 
@@ -247,6 +264,23 @@ fn is_path_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, Interrupted, NetworkUnreachable};
     matches!(error.kind(), ConnectionRefused | HostUnreachable | Interrupted | NetworkUnreachable)
         || error.raw_os_error() == Some(rustix::io::Errno::MSGSIZE.raw_os_error())
+}
+
+fn log_quality(before: &PathQuality, now: &PathQuality, reachability: &Reachability) {
+    if now.is_own_fault && !before.is_own_fault {
+        warn!(
+            "nearly all paths of this node are lossy or slow, so it avoids none: check its load and its interfaces"
+        );
+    }
+    for (node, fault) in now.degraded.iter().filter(|(node, _)| !before.degraded.contains_key(node)) {
+        warn!(%node, fault = fault.name(), "path to a node is bad, its backends get no traffic while others are healthy");
+    }
+    let is_good = |node: &&NodeRef| {
+        !now.is_own_fault && !now.degraded.contains_key(node) && reachability.is_reachable(node)
+    };
+    for node in before.degraded.keys().filter(is_good) {
+        info!(%node, "path to a node is good again");
+    }
 }
 
 fn log_changes(before: &Reachability, now: &Reachability) {

@@ -111,8 +111,8 @@ The message names the object and the field. Change it, and the problem disappear
 On Kubernetes, look at `kubectl get nodes`. Otherwise add a Node to the manifests of the cluster."
 
     AGENTS "M0302" Nodes "all agents report"
-    "The node forwards traffic as before, but it gets no changes. If the node itself is down, the others have moved
-traffic away from it.
+    "The node forwards traffic as before, but it gets no changes: it follows no drain, and avoids no dead node. Only second
+tries save the TCP connections of its pods then. If the node itself is down, the others have moved traffic away from it.
 
 On Kubernetes, look at `kubectl -n landbridge-system get pods -o wide`. On other hosts, look at `systemctl status
 landbridge-agent`. The agent also has to reach port 2379 of the apiserver (2479 on Kubernetes)."
@@ -143,7 +143,7 @@ Check that UDP port 8472 is open between the nodes in both directions, and that 
     "A network between the nodes has a smaller MTU than their interfaces. In tunnels, TCP adapts to it. Other large packets
 are fragmented or lost.
 
-Set --mtu of all agents to the smallest MTU between the nodes."
+Set --mtu of all agents to the smallest MTU between the nodes. A tunnel adds 50 bytes to the packets of pods."
 
     NODE_SYNC "M0308" Nodes "nodes have the records of all connected clusters"
     "The node does not know all pods and services of a connected cluster yet.
@@ -162,6 +162,12 @@ Set --node of the agent to the name of the node, or add the node."
     "`clusterctl drill run` has injected a fault. It may be the cause of other problems.
 
 The fault ends with the drill, or at most a minute after that program has lost its connection to the cluster."
+
+    PATH_QUALITY "M0312" Nodes "paths between nodes are neither lossy nor slow"
+    "Many probes get lost, or take longer than --max-round-trip of the agent. Connections over such a path time out, so new
+ones avoid it while there are other backends. A lossy path is used again after 20 seconds without a loss.
+
+Look at the network between the nodes. If nearly all paths of one node are bad, look at its load and its interfaces."
 
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Changes in the other cluster do not arrive. Traffic to it continues as long as its nodes respond.
@@ -207,6 +213,24 @@ Run `clusterctl connect` for both."
     "No cluster has a healthy backend for the service, so that connections to it fail.
 
 Look at the pods that the selector of the service selects: `kubectl get pods -l …` in each cluster."
+
+    SERVICE_ERRORS "M0504" Mesh "services accept their connections"
+    "More than 5 % of the tries to connect are refused or not answered (landbridge.io/max-errors). A second try saves most
+connections of pods; those that have failed are counted apart.
+
+`clusterctl why CLIENT SERVICE` finds the cause: a process that does not listen, a policy at the backend, or a path."
+
+    EJECTED "M0505" Mesh "no backend is ejected"
+    "A backend is ready, but refuses connections, does not answer, or accepts them and never responds. The clients that have seen
+this avoid it, and try it again after a growing time.
+
+Look at the log of the pod, and at its readiness probe. If only some clients avoid it, look for a policy that denies them."
+
+    DRAINS "M0506" Mesh "drained parts get no new connections"
+    "A drained cluster, node or service still gets new connections. Do not switch it off yet.
+
+Either a service has no other healthy backend, so that it uses the drained ones: start backends elsewhere, or undrain. Or a node
+has not confirmed the drain: its agent, its apiserver, or the connection between the stores is down."
 
     POLICY_READABLE "M0601" Policies "policies can be read"
     "It is unknown to which pods the policy applies. The cluster continues with the last valid version. Without one, all

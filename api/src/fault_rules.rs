@@ -39,7 +39,10 @@ impl Fault {
             None => Err("the fault has no target; name a cluster, or the leader of the store".to_owned()),
             // It has one effect only.
             Some(Target::StoreLeader(_)) => match &self.effect {
-                None | Some(Effect { direction: 0, loss: ALL, delay_millis: 0, refuse: false }) => Ok(()),
+                None
+                | Some(Effect { direction: 0, loss: ALL, delay_millis: 0, refuse: false, withdraw: false }) => {
+                    Ok(())
+                }
                 Some(_) => Err("the leader of the store can only lose all requests".to_owned()),
             },
             Some(Target::Remote(remote)) => {
@@ -64,7 +67,7 @@ impl Remote {
 
 impl Effect {
     fn check(&self, is_for_service: bool) -> Result<(), String> {
-        let Self { direction, loss, delay_millis: delay, refuse } = *self;
+        let Self { direction, loss, delay_millis: delay, refuse, withdraw } = *self;
         if Direction::try_from(direction).is_err() {
             return Err(format!("{direction} is not a direction; use BOTH, TO or FROM"));
         }
@@ -77,7 +80,11 @@ impl Effect {
         if refuse && !is_for_service {
             return Err("only the backends of a service can refuse connections; name a service".to_owned());
         }
-        if loss == 0 && delay == 0 && !refuse {
+        let has_others = loss > 0 || delay > 0 || refuse;
+        if withdraw && (has_others || !is_for_service) {
+            return Err("only the backends of a service can be withdrawn, without another effect".to_owned());
+        }
+        if !has_others && !withdraw {
             return Err("the fault has no effect; set a loss or a delay, or let a service refuse".to_owned());
         }
         Ok(())

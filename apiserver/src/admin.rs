@@ -11,6 +11,7 @@
 //!                                           PolicyService, ManifestService ─► objects as their authors wrote them
 //!                                           InviteService, ForwardedJoin ─► clusters of other administrators
 //! remove_expired, every second: invites, and peers and readers that were not confirmed in time
+//! publish_client_views: what the drains of peers mean for this cluster
 //! publish_store_endpoints: where peers reach the store, and its CA
 //! ```
 //!
@@ -66,6 +67,8 @@ use tracing::warn;
 use self::access::{Caller, Role, for_caller};
 pub use self::join::serve_invited;
 use self::socket::Listeners;
+pub use self::traffic::publish_client_views;
+pub(crate) use self::traffic::unix_millis;
 
 use crate::agents::AgentConnections;
 use crate::agents::relay::Relay;

@@ -13,8 +13,9 @@
 
 pub mod serve;
 
-pub mod admin;
 mod metrics;
+
+pub mod admin;
 
 pub mod agents;
 pub mod backup;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use landbridge_api::checks;
 use landbridge_daemon::metrics::collector::Collector;
@@ -11,16 +11,17 @@ use landbridge_daemon::metrics::encoding::DescriptorEncoder;
 use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_daemon::metrics::{Unit, encode_certificates, encode_samples};
-use landbridge_kvstore_schema::Validity;
+use landbridge_kvstore_schema::{ClientTraffic, Drains, Ramp, Validity};
 use tokio::sync::watch;
 
+use crate::admin::unix_millis;
 use crate::backup::BackupState;
 use crate::peers::PeerStates;
 use crate::peers::key_files::KeyFiles;
 use crate::peers::state::PeerState;
 use crate::pki::Pki;
 use crate::publish::PublisherState;
-use crate::store::{StoreMembers, StoreSpace};
+use crate::store::{RecordView, StoreMembers, StoreSpace};
 
 /// Where the values come from.
 #[derive(Debug)]
@@ -35,6 +36,8 @@ pub(crate) struct MetricSources {
     pub(crate) peers: PeerStates,
     pub(crate) keys: KeyFiles,
     pub(crate) pki: Arc<Pki>,
+    pub(crate) drains: RecordView<String, Drains>,
+    pub(crate) client_traffic: RecordView<String, ClientTraffic>,
 }
 
 /// Reads the metrics on each scrape. There are none until the apiserver has started and set the sources.
@@ -85,6 +88,7 @@ impl MetricSources {
         )?;
         self.store.encode(encoder)?;
         self.encode_problems(encoder)?;
+        self.encode_traffic(encoder, unix_millis(SystemTime::now()))?;
         self.encode_peers(encoder, now)
     }
 
@@ -110,6 +114,43 @@ impl MetricSources {
         });
         let help = "Problems by the code that clusterctl explains";
         encode_samples(encoder, "landbridge_apiserver_problems", help, None, problems)
+    }
+
+    /// Encodes the drains and weights that this cluster has decided.
+    #[expect(clippy::cast_precision_loss, reason = "a time in milliseconds has fewer than 52 bits")]
+    fn encode_traffic(&self, encoder: &mut DescriptorEncoder<'_>, now: i64) -> fmt::Result {
+        let (own, clients) = (self.drains.borrow().clone(), self.client_traffic.borrow().clone());
+        let clients = || clients.iter().flat_map(|view| view.records.values());
+        let own = own.iter().flat_map(|view| view.records.values()).map(|drains| (String::new(), drains));
+        let of_peers =
+            clients().flat_map(|clients| &clients.peers).map(|(peer, drains)| (peer.to_string(), drains));
+        let all: Vec<_> = own.chain(of_peers).collect();
+        let labels =
+            |peer: &String, part: &dyn fmt::Display| [("peer", peer.clone()), ("part", part.to_string())];
+        let share = |ramp: &Ramp| ConstGauge::new(f64::from(ramp.at(now)) / f64::from(Ramp::ALL));
+        let shares = all
+            .iter()
+            .flat_map(|(peer, drains)| drains.parts().map(|(part, ramp)| (labels(peer, &part), share(ramp))));
+        let help = "Share of its usual new connections that a drained part gets. The peer is empty for parts of this cluster";
+        encode_samples(encoder, "landbridge_drain_share_ratio", help, None, shares)?;
+        let age = |since: i64| ConstGauge::new(now.saturating_sub(since) as f64 / 1e3);
+        let ages = all.iter().flat_map(|(peer, drains)| {
+            drains.notes.iter().map(|(part, note)| (labels(peer, part), age(note.since)))
+        });
+        encode_samples(
+            encoder,
+            "landbridge_drain_age",
+            "Time since a drain began",
+            Some(&Unit::Seconds),
+            ages,
+        )?;
+        let weights = clients().flat_map(|clients| &clients.weights).flat_map(|(service, weights)| {
+            weights.iter().map(|(cluster, ramp)| {
+                ([("global_service", service.to_string()), ("to_cluster", cluster.to_string())], share(ramp))
+            })
+        });
+        let help = "Share of a cluster in a service that an operator has set for the clients of this cluster";
+        encode_samples(encoder, "landbridge_service_weight_ratio", help, None, weights)
     }
 
     fn encode_peers(&self, encoder: &mut DescriptorEncoder<'_>, now: Instant) -> fmt::Result {
@@ -214,6 +255,8 @@ mod tests {
         let measured = MetricSources {
             store: StoreMembers::of(engine.clone()),
             invalid_objects,
+            drains: watch::channel(None).1,
+            client_traffic: watch::channel(None).1,
             backup: BackupState::complete(),
             store_space,
             publisher,

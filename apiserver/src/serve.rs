@@ -135,6 +135,8 @@ impl Apiserver {
             publisher_pass_seconds: publishing.pass_seconds,
             peers: peer_states.clone(),
             keys: keys.files.clone(),
+            drains: records.drains.clone(),
+            client_traffic: records.client_traffic.clone(),
             pki: Arc::clone(&pki),
         });
 
@@ -473,6 +475,11 @@ fn start_admin(
     let invited = admin::serve_invited(Arc::clone(&context));
     tasks.spawn_cancellable("invited clusters", async {
         invited.await;
+        Ok(())
+    });
+    let views = admin::publish_client_views(Arc::clone(&context));
+    tasks.spawn_cancellable("drains of peers", async {
+        views.await;
         Ok(())
     });
     tasks.spawn_cancellable("peer expiry", async {

@@ -245,9 +245,10 @@ pub struct LocalRecords {
     /// Nodes of this cluster.
     pub nodes: RecordView<ObjectName, Node>,
     pub revoked: RecordView<ClientKey, ()>,
-    /// This and the next two are by key. They show when something expires, without a request to the store.
+    /// This and the next three are by key. They show when something expires, without a request to the store.
     pub invites: RecordView<String, Invite>,
     pub drains: RecordView<String, Drains>,
+    pub peer_drains: RecordView<String, Drains>,
     pub client_traffic: RecordView<String, ClientTraffic>,
 }
 
@@ -272,6 +273,7 @@ impl LocalRecords {
             revoked: spawn_view(tasks, "revoked keys", client, &ClientKey::revoked(), decode_revoked),
             invites: spawn_view(tasks, "invite records", client, &Invite::prefix(), decode_by_key),
             drains: spawn_view(tasks, "drain records", client, &Drains::key(), decode_by_key),
+            peer_drains: spawn_view(tasks, "drains of peers", client, &Drains::copies(), decode_by_key),
             client_traffic: spawn_view(
                 tasks,
                 "traffic records",

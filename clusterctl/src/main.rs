@@ -18,8 +18,9 @@ use clap_complete::CompleteEnv;
 use landbridge_output::{OutputArgs, print_error};
 
 use crate::commands::{
-    bpf, certs, check, connect, demo, disconnect, drain, drill, events, forward, install, invite, man_pages,
-    node_cidrs, nodes, observe, peers, policy, prune, replace_ca, report, services, status, top, ui, why,
+    bpf, certs, check, connect, connectivity, demo, disconnect, drain, drill, events, forward, install,
+    invite, man_pages, node_cidrs, nodes, observe, peers, policy, prune, replace_ca, report, services,
+    status, top, ui, why,
 };
 use crate::terminal::completion;
 
@@ -69,6 +70,7 @@ enum Command {
     Ui(ui::Ui),
     Check(check::CheckArgs),
     Explain(check::Explain),
+    Connectivity(connectivity::Connectivity),
     Report(report::Report),
     Events(events::Events),
     Services(services::Services),
@@ -94,6 +96,7 @@ enum Command {
     Upgrade(install::Upgrade),
     Uninstall(install::Uninstall),
     Demo(demo::Demo),
+    Version(commands::version::Version),
     #[command(hide = true)]
     ManPages(man_pages::ManPages),
 }
@@ -154,6 +157,7 @@ impl Args {
             Command::Ui(ui) => ui.run().map(|()| ExitCode::SUCCESS),
             Command::Check(check) => check.run(),
             Command::Explain(explain) => explain.run(),
+            Command::Connectivity(connectivity) => connectivity.run(),
             Command::Report(report) => report.run(),
             Command::Events(events) => events.run(),
             Command::Services(services) => services.run(),
@@ -179,6 +183,7 @@ impl Args {
             Command::Upgrade(upgrade) => upgrade.run().map(|()| ExitCode::SUCCESS),
             Command::Uninstall(uninstall) => uninstall.run().map(|()| ExitCode::SUCCESS),
             Command::Demo(demo) => demo.run(&self.output).map(|never| match never {}),
+            Command::Version(version) => version.run(),
             Command::ManPages(man_pages) => man_pages.run(),
         }
     }

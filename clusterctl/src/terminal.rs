@@ -4,3 +4,4 @@ pub(crate) mod cells;
 pub(crate) mod completion;
 pub(crate) mod confirmation;
 pub(crate) mod reading;
+pub(crate) mod signals;

@@ -48,6 +48,8 @@ routingMode: tunnel
 devices: ""
 # Largest packet that the network between all nodes forwards, in bytes. Default: the smallest MTU of `devices`
 MTU: 0
+# New connections avoid nodes with a longer round trip, while services have other backends
+maxRoundTrip: 400ms
 externalIPs:
   # Whether services get the addresses in their `externalIPs`. Anyone who may create a service can then take the traffic to
   # a host outside of the mesh

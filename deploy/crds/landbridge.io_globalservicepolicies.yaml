@@ -41,21 +41,58 @@ spec:
 
               It wins over the annotations of services.
             properties:
-              minHealthy:
-                description: A cluster gets fewer connections if a smaller part of its backends is healthy, such as `70%`.
+              connectTries:
+                description: "How many backends a TCP connection tries if they refuse it or do not answer. Default: 3."
+                format: int32
+                maximum: 3.0
+                minimum: 1.0
                 nullable: true
-                pattern: '^([0-9]{1,2}|100)%$'
+                type: integer
+              ejectAfter:
+                description: "After how many failures a backend is ejected for a client. 0 ejects none. Default: 5."
+                format: int32
+                minimum: 0.0
+                nullable: true
+                type: integer
+              ejectionTime:
+                description: "How long the first ejection of a backend takes. Default: `10s`."
+                nullable: true
+                type: string
+              maxConnections:
+                description: "The limit of open TCP connections from one node to one backend. Default: 0, no limit."
+                format: int32
+                minimum: 0.0
+                nullable: true
+                type: integer
+              maxEjected:
+                description: "The largest share of backends that is ejected for a client. Default: `50%`."
+                nullable: true
+                pattern: ^([0-9]{1,2}|100)%$
+                type: string
+              maxErrors:
+                description: "The status shows a problem if a larger share of tries is refused or unanswered. Default: `5%`."
+                nullable: true
+                pattern: ^([0-9]{1,2}|100)%$
+                type: string
+              minHealthy:
+                description: >-
+                  A cluster gets fewer connections if a smaller part of its backends is healthy,
+                  such as `70%`.
+                nullable: true
+                pattern: ^([0-9]{1,2}|100)%$
                 type: string
               order:
-                description: Preferred clusters, the best one first. `local` is the cluster of the client. Others come last.
+                description: >-
+                  Preferred clusters, the best one first. `local` is the cluster of the client.
+                  Others come last.
                 items:
                   type: string
                 nullable: true
                 type: array
               selector:
                 description: >-
-                  Labels of the selected services; `{}` selects all. Without names and labels, the policy selects the one
-                  with its name.
+                  Labels of the selected services; `{}` selects all. Without names and labels,
+                  the policy selects the one with its name.
                 nullable: true
                 properties:
                   matchExpressions:
@@ -86,7 +123,9 @@ spec:
                   type: string
                 type: array
               slowStart:
-                description: How long a backend that becomes healthy gets fewer connections than others, such as `30s`.
+                description: >-
+                  How long a backend that becomes healthy gets fewer connections than others,
+                  such as `30s`.
                 nullable: true
                 type: string
               weights:

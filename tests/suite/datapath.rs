@@ -25,6 +25,7 @@ mod packet_services;
 mod packets;
 mod policy;
 mod refusals;
+mod second_tries;
 mod services;
 mod settings;
 mod socket_events;

@@ -57,6 +57,12 @@ fn packets_pass_on_6_12() {
     assert_passes("6.12", PACKETS);
 }
 
+#[test]
+fn second_tries_work_on_6_1() {
+    let script = r#""$0" --list | grep ^datapath::second_tries >/dev/null && "$0" --test-threads 1 datapath::second_tries"#;
+    assert_succeeds("6.1", script, &env::current_exe().unwrap());
+}
+
 /// Machines on which users of other eBPF programs have got misleading errors.
 #[test]
 fn the_check_names_what_a_node_lacks_on_6_1() {

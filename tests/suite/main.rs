@@ -16,6 +16,7 @@ mod installation;
 mod ipv6_clusters;
 mod kernels;
 mod monitoring;
+mod outages;
 mod proxies;
 mod traffic;
 mod two_clusters;

@@ -51,6 +51,12 @@ fn alerts_fire_when_a_cluster_dies_and_all_panels_have_data() {
         if firing.is_empty() { Ok(()) } else { Err(format!("{firing:?}")) }
     });
 
+    // For the metrics of drains and of open connections.
+    assert!(mesh.clusterctl(&["drain", "a/a3"]).unwrap().status().unwrap().success());
+    let web = mesh.web_service("a").unwrap()[0];
+    let _open = mesh.a.pod("client-a1").unwrap().host().inside(|| TcpStream::connect(web)).unwrap().unwrap();
+    wait_until("an open connection", || !look_at_all().concat().contains("open_connections"));
+
     // The kernel of a node responds to probes as long as the node runs.
     mesh.b.kill().unwrap();
     let uplink = mesh.lab.link("b").unwrap();

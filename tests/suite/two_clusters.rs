@@ -151,7 +151,7 @@ fn clusters_can_be_disconnected_and_connected_again() {
     let send = |target, count| mesh.send_requests(client, target, count).unwrap();
     assert_eq!(send(web, 1).failed(), 0);
 
-    let output = mesh.clusterctl(&["disconnect", "a", "b"]).unwrap().output().unwrap();
+    let output = mesh.clusterctl(&["disconnect", "a", "b", "--force"]).unwrap().output().unwrap();
     assert!(output.status.success(), "{output:?}");
     wait_until("pods of the other cluster to be unreachable", || send(web, 1).failed() == 1);
     let service = mesh.web_service("a").unwrap()[0];

@@ -99,10 +99,8 @@ fn write(architectures: &[Architecture], build: Build) -> anyhow::Result<PathBuf
 fn install(architecture: Architecture, build: Build, root: &Path) -> anyhow::Result<()> {
     let programs = root.join("usr/bin");
     programs::install(architecture, build, &programs::OF_CLUSTERS, &programs)?;
-    if build == Build::Release {
-        // For `clusterctl drill schedule`.
-        programs::install(architecture, build, &programs::TOOLS[..1], &programs)?;
-    }
+    // For `clusterctl drill schedule` and `clusterctl connectivity test`.
+    programs::install(architecture, build, &programs::TOOLS[..1], &programs)?;
     if build == Build::Debug {
         programs::install_libraries(&programs, root)?;
     }

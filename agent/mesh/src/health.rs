@@ -17,7 +17,7 @@
 //! - After two lost probes, a target is probed three times as often. So single lost packets do not make it
 //!   unreachable.
 //! - A late reply counts, too: a path with varying delay still works.
-//! - Each fourth probe has the size of a full packet ([`path_mtu`]).
+//! - Each fourth probe has the size of a full packet ([`path_mtu`]). The others measure the loss ([`path_quality`]).
 //! - New connections avoid a node as soon as it is unreachable. Existing ones get more time, because most of them
 //!   survive a short interruption: after 5 s without a reply the node is *lost*, and they are closed.
 //!
@@ -27,8 +27,10 @@
 //! - If a target stops or starts to reply, the node sends a [`Notice`] to the others.
 //! - A notice makes its receiver probe at once. Only a node's own probes change what it considers reachable.
 
+mod history;
 mod notices;
 mod path_mtu;
+mod path_quality;
 mod roles;
 mod target;
 mod targets;
@@ -38,11 +40,12 @@ use std::net::IpAddr;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
-use landbridge_kvstore_schema::ClusterName;
+use landbridge_kvstore_schema::{ClusterName, PathFault};
 
 pub use self::notices::Notice;
 use self::notices::NoticeQueue;
 pub use self::path_mtu::PathMtus;
+pub use self::path_quality::PathQuality;
 use self::roles::Role;
 use self::target::{Change, Target};
 use self::targets::Targets;
@@ -68,6 +71,8 @@ pub struct HealthOptions {
     pub loss_timeout: Duration,
     /// Size of the largest packet that each path should forward, in bytes. Default: 1450.
     pub packet_len: u16,
+    /// A path with a longer round trip is slow. Default: 400 ms, more than between any two places on cables.
+    pub max_round_trip: Duration,
 }
 
 impl Default for HealthOptions {
@@ -78,6 +83,7 @@ impl Default for HealthOptions {
             hold_down: Duration::from_secs(2),
             loss_timeout: Duration::from_secs(5),
             packet_len: 1450,
+            max_round_trip: Duration::from_millis(400),
         }
     }
 }
@@ -130,13 +136,23 @@ pub struct Probe {
 }
 
 /// Health of the path to a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodePath {
     pub reachable: bool,
     /// Round-trip time of the last reply; `None` before the first one.
     pub round_trip: Option<Duration>,
     /// Size of the largest packet that the path forwards, if that is less than [`HealthOptions::packet_len`].
     pub mtu: Option<u16>,
+    /// Whether a probe of the full size was answered, or the limit was found.
+    pub has_known_mtu: bool,
+    /// The shortest of the last round trips.
+    pub delay: Option<Duration>,
+    /// Share of the last probes without a reply.
+    pub loss_percent: u8,
+    /// Whether the path is lossy or slow, by its own probes alone.
+    pub fault: Option<PathFault>,
+    /// Whether it is probed at every interval. Otherwise its loss and its fault may be old.
+    pub is_watched: bool,
 }
 
 /// Decides when to send probes and notices, and evaluates the replies.

@@ -44,7 +44,7 @@ mod address_ranges;
 mod names;
 
 pub use announcement::address_claims::{AddressClaims, ClaimAction, MacAddress};
-pub use health::{HealthOptions, NodePath, Notice, PathMtus, Probe, Prober, Reachability};
+pub use health::{HealthOptions, NodePath, Notice, PathMtus, PathQuality, Probe, Prober, Reachability};
 pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};
 pub use mesh::{
@@ -57,6 +57,8 @@ pub use names::{LocalEndpoint, LocalNode};
 pub use nodes::topology::MeshNode;
 pub use policy::{NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch, PolicyName};
 pub use problem::{ApplyError, Problem};
+pub use services::drains::DrainedBackend;
+pub use services::outliers::{CalledService, Outliers};
 pub use services::reserved_ports::TUNNEL_PORT;
 pub use services::slow_start::SlowStarts;
 pub use services::{BackendCount, HealthCheck, ServiceSummary};

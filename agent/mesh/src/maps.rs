@@ -12,6 +12,7 @@
 
 pub(crate) mod limits;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_bpf_maps::{
@@ -51,6 +52,25 @@ pub struct ServiceSpec {
     pub settings: ServiceSettings,
     /// Sorted. Without backends, connections are refused.
     pub backends: Vec<Backend>,
+    /// Sorted. They get only second tries, and the connections of ejected backends.
+    pub standby: Vec<Backend>,
+}
+
+impl ServiceSpec {
+    /// A frontend as the maps have it, with its standby backends among the others.
+    pub fn new(settings: ServiceSettings, all: Vec<Backend>) -> Self {
+        let (backends, standby) = all.into_iter().partition(|backend| backend.is_standby == 0);
+        Self { settings, backends, standby }
+    }
+
+    /// The reverse of [`ServiceSpec::new`].
+    pub fn all_backends(&self) -> Cow<'_, [Backend]> {
+        if self.standby.is_empty() {
+            (&self.backends).into()
+        } else {
+            [&self.backends[..], &self.standby].concat().into()
+        }
+    }
 }
 
 /// A write to a map.

@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use landbridge_bpf_maps::NodeNumber;
 use landbridge_kvstore_schema::{
-    ClusterConfig, ClusterName, FailoverReport, IpPrefix, Keyspace, LocalPod, LocalService, NamespacedName,
-    Node, NumericIdentity, cluster_of_config_key,
+    AppliedDrains, ClusterConfig, ClusterName, FailoverReport, IpPrefix, Keyspace, LocalPod, LocalService,
+    NamespacedName, Node, NumericIdentity, cluster_of_config_key,
 };
 
 use crate::nodes::numbers::NodeNumbers;
@@ -30,7 +30,10 @@ use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
-use crate::{ApplyError, MacAddress, MapContents, MapLimits, PathMtus, Problem, Reachability};
+use crate::{
+    ApplyError, CalledService, DrainedBackend, MacAddress, MapContents, MapLimits, PathMtus, PathQuality,
+    Problem, Reachability,
+};
 
 pub use address_names::AddressName;
 use apply::PrivateKeys;
@@ -81,6 +84,9 @@ pub struct Mesh {
     /// Last known records of the pods in `endpoints`. The record of a pod may be deleted before the pod has ended.
     last_pods: BTreeMap<NamespacedName, LocalPod>,
     reachability: Reachability,
+    quality: PathQuality,
+    /// IDs of the clusters that had traffic when the agent started. Their paths need no new proof.
+    in_use_at_start: BTreeSet<u16>,
     path_mtus: PathMtus,
     /// Load balancer addresses of this node that other machines have.
     address_conflicts: BTreeMap<IpAddr, MacAddress>,
@@ -134,6 +140,13 @@ impl Mesh {
             endpoints: BTreeMap::new(),
             last_pods: BTreeMap::new(),
             reachability: Reachability::default(),
+            quality: PathQuality::default(),
+            in_use_at_start: actual
+                .services
+                .values()
+                .flat_map(|spec| &spec.backends)
+                .map(|backend| backend.cluster)
+                .collect(),
             path_mtus: PathMtus::default(),
             address_conflicts: BTreeMap::new(),
             traffic: Traffic::default(),
@@ -224,6 +237,34 @@ impl Mesh {
     pub fn set_reachability(&mut self, reachability: &Reachability) {
         self.note_reachability(reachability);
         self.reachability.clone_from(reachability);
+    }
+
+    /// Sets what probes say about reachable nodes. Returns whether that has changed.
+    pub fn set_path_quality(&mut self, quality: &PathQuality) -> bool {
+        let mut quality = quality.clone();
+        let was_in_use =
+            |peer: &Peer| peer.records.id().is_some_and(|id| self.in_use_at_start.contains(&id.get()));
+        if let Some(proven) = &mut quality.proven {
+            proven.extend(
+                self.peers.iter().filter(|(_, peer)| was_in_use(peer)).map(|(cluster, _)| cluster.clone()),
+            );
+        }
+        if self.complete {
+            // A cluster that is connected again is a new peer.
+            let ids: BTreeSet<u16> =
+                self.peers.values().filter_map(|peer| Some(peer.records.id()?.get())).collect();
+            self.in_use_at_start.retain(|id| ids.contains(id));
+        }
+        let has_changed = quality != self.quality;
+        if has_changed {
+            self.note_quality(&quality);
+            self.quality = quality;
+        }
+        has_changed
+    }
+
+    pub const fn path_quality(&self) -> &PathQuality {
+        &self.quality
     }
 
     /// Sets the limits that probes have found. Returns whether they have changed.
@@ -356,6 +397,32 @@ impl Mesh {
         self.services.iter().map(|(name, service)| services.summary(name, service)).collect()
     }
 
+    /// Returns the services with these IDs, or all, and those with a limit of connections.
+    pub fn called_services(&self, ids: Option<&BTreeSet<u32>>) -> BTreeMap<u32, CalledService> {
+        let topology = self.current_topology();
+        let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
+        let parts = self.service_parts(&topology, &remote);
+        let called = self.services_in_maps.ids().iter().filter_map(|(name, id)| {
+            let service = self.services.get(name)?;
+            let has_limit = service.balance.failover.passive_health.max_connections > 0;
+            (has_limit || ids.is_none_or(|ids| ids.contains(id))).then(|| (*id, parts.called(name, service)))
+        });
+        called.collect()
+    }
+
+    /// Returns the drains that `actual` reflects, if it is the result of the last pass and nothing has changed since.
+    pub fn applied_drains(&self, actual: &MapContents) -> BTreeMap<ClusterName, AppliedDrains> {
+        let topology = self.current_topology();
+        let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
+        self.service_parts(&topology, &remote).applied_drains(&self.services, &actual.services)
+    }
+
+    /// Returns the generation of this cluster's drains, and the backends on this node that they concern. `None` without drains.
+    pub fn drained_backends(&self) -> Option<(i64, Vec<DrainedBackend>)> {
+        let (topology, remote) = (self.last_topology.as_ref()?, BTreeMap::new());
+        self.service_parts(topology, &remote).drained_backends(&self.services)
+    }
+
     /// Health checks for external load balancers by `healthCheckNodePort`, as of the last pass.
     pub fn health_checks(&self) -> BTreeMap<NonZeroU16, HealthCheck> {
         let (Some(topology), remote) = (&self.last_topology, BTreeMap::new()) else {
@@ -421,9 +488,9 @@ impl Mesh {
         topology: &'a Topology,
         remote: &'a BTreeMap<&'a ClusterName, &'a Records>,
     ) -> Services<'a> {
-        let Self { local, own, reachability, traffic, .. } = self;
+        let Self { local, own, reachability, quality, traffic, .. } = self;
         let reserved = ReservedPorts { topology, own: &self.node_addresses, store: &self.store };
-        Services { local, topology, own, remote, reachability, traffic, reserved }
+        Services { local, topology, own, remote, reachability, quality, traffic, reserved }
     }
 
     fn service_addresses(&self) -> impl Iterator<Item = IpAddr> {

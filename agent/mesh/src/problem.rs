@@ -168,6 +168,11 @@ pub enum Problem {
     )]
     SessionsWithoutRoom { service: NamespacedName, map: FullMap },
     #[error(
+        "second tries of service {service} stay in its preferred clusters: the backends of others do not fit into BPF map {} \
+         with {} entries; raise --map-size {}=… of the agent", map.name, map.size, map.name
+    )]
+    StandbyWithoutRoom { service: NamespacedName, map: FullMap },
+    #[error(
         "policy {policy} selects pods of cluster {cluster} by a label that {cluster} does not publish: the rule allows none of \
          them, or denies all; if this lasts for minutes, use a label that is part of identities"
     )]
@@ -196,6 +201,7 @@ impl Problem {
             Self::ServiceWithoutRoom { .. }
                 | Self::WeightsWithoutRoom { .. }
                 | Self::SessionsWithoutRoom { .. }
+                | Self::StandbyWithoutRoom { .. }
         )
     }
 }

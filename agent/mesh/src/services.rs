@@ -15,12 +15,14 @@
 pub(crate) mod backend_selection;
 pub(crate) mod backend_weights;
 mod changes;
+pub(crate) mod drains;
 pub(crate) mod failover;
 pub(crate) mod frontends;
 pub(crate) mod host_ports;
 pub(crate) mod nearest_backends;
 pub(crate) mod node_ports;
 mod other_ports;
+pub(crate) mod outliers;
 pub(crate) mod reserved_ports;
 pub(crate) mod slow_start;
 pub(crate) mod stale_connections;
@@ -36,7 +38,7 @@ use landbridge_bpf_verdict::packet::protocol::SCTP;
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
     Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService, NamespacedName,
-    ObjectName, Protocol, count_backends,
+    ObjectName, PathFault, Protocol, count_backends,
 };
 
 use crate::address_ranges::cidr_key;
@@ -48,10 +50,11 @@ use crate::records::Records;
 use crate::services::backend_selection::{Candidate, Candidates, Location, Member};
 use crate::services::failover::{Health, level};
 use crate::services::nearest_backends::Place;
+use crate::services::outliers::CalledService;
 use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::SlowStart;
 use crate::services::traffic::Traffic;
-use crate::{FullMap, LocalNode, MapLimits, Problem, Reachability, ServiceSpec};
+use crate::{FullMap, LocalNode, MapLimits, PathQuality, Problem, Reachability, ServiceSpec};
 
 pub(crate) use changes::{ChangedFrontends, ServicesInMaps};
 
@@ -93,6 +96,7 @@ pub(crate) struct Services<'a> {
     /// Records of other clusters.
     pub(crate) remote: &'a BTreeMap<&'a ClusterName, &'a Records>,
     pub(crate) reachability: &'a Reachability,
+    pub(crate) quality: &'a PathQuality,
     pub(crate) traffic: &'a Traffic,
     pub(crate) reserved: ReservedPorts<'a>,
 }
@@ -158,13 +162,13 @@ impl<'a> Services<'a> {
                     continue;
                 };
                 if owner == name {
-                    let spec = of_service.entry(frontend.key).or_insert_with(|| ServiceSpec {
-                        settings: ServiceSettings {
+                    let spec = of_service.entry(frontend.key).or_insert_with(|| {
+                        let settings = ServiceSettings {
                             is_restricted: frontend.is_restricted(service),
                             is_for_this_node: frontend.is_for_this_node(&service.external),
                             ..settings
-                        },
-                        backends: candidates.select(service, &frontend),
+                        };
+                        candidates.select(service, &frontend, settings)
                     });
                     full_map = take_reduced_room(name, spec, &mut room_left, &limits, &mut problems);
                     if full_map.is_some() {
@@ -246,7 +250,7 @@ impl<'a> Services<'a> {
 
     pub(crate) fn summary(&self, name: &NamespacedName, service: &LocalService) -> ServiceSummary {
         let mut backends: BTreeMap<ClusterName, BackendCount> = BTreeMap::new();
-        let Candidates { backends: candidates, clusters } = self.candidates(name, service, |_, _| ());
+        let Candidates { backends: candidates, clusters, .. } = self.candidates(name, service, |_, _| ());
         for candidate in candidates {
             let Some(cluster) = clusters.get(&candidate.cluster) else { continue };
             let count = backends.entry(cluster.name.clone()).or_default();
@@ -259,6 +263,29 @@ impl<'a> Services<'a> {
             global: service.global,
             affinity: service.affinity,
             backends,
+        }
+    }
+
+    /// Describes a service for [`Outliers`](outliers::Outliers).
+    pub(crate) fn called(&self, name: &NamespacedName, service: &LocalService) -> CalledService {
+        let Candidates { backends: candidates, clusters, .. } = self.candidates(name, service, |_, _| ());
+        let (mut backends, mut avoided) = (BTreeMap::new(), BTreeSet::new());
+        for candidate in &candidates {
+            let Some(cluster) = clusters.get(&candidate.cluster) else { continue };
+            let all =
+                candidate.ports.iter().map(|(.., port)| (candidate.address.into(), port.get().to_be_bytes()));
+            avoided
+                .extend(all.clone().filter(|_| candidate.is_unreachable || candidate.path_fault.is_some()));
+            backends.extend(all.map(|to| (to, cluster.name.clone())));
+        }
+        let in_service = candidates.iter().filter(|candidate| !candidate.is_draining && candidate.share > 0);
+        let in_service = count_backends(in_service.map(|candidate| &candidate.address));
+        CalledService {
+            name: name.clone(),
+            health: service.balance.failover.passive_health,
+            backends,
+            avoided,
+            in_service,
         }
     }
 
@@ -308,7 +335,9 @@ impl<'a> Services<'a> {
             let weight = weight(name);
             let health = not_ready.map(|known| Health { known, ..Health::default() });
             let own = &self.local.cluster;
-            Member { name, is_peer: name != own, level: level(service, weight, own, name), weight, health }
+            let (level, timeout_shift) =
+                (level(service, weight, own, name), self.quality.timeout_shift(name));
+            Member { name, is_peer: name != own, level, weight, health, timeout_shift }
         };
         let not_ready = [true, false].map(|is_ipv4| {
             let missing =
@@ -325,7 +354,8 @@ impl<'a> Services<'a> {
         for (cluster, records) in self.remote.iter().filter(|_| service.global) {
             let Some((id, remote)) = records.id().zip(records.services().get(name)) else { continue };
             clusters.insert(id.get(), member(cluster, [remote.not_ready.into(); 2]));
-            for (address, backend) in remote.backends() {
+            for (address, backend) in remote.backends().filter(|_| !self.traffic.is_withdrawn(name, cluster))
+            {
                 let Ok(node) = node_of(self.topology, cluster, records, *address) else {
                     reject(cluster, *address);
                     continue;
@@ -337,6 +367,7 @@ impl<'a> Services<'a> {
                     location: Location::OtherCluster,
                     is_draining: false,
                     is_unreachable: node.is_some_and(|node| !self.reachability.is_reachable(node)),
+                    path_fault: node.and_then(|node| self.path_fault(node)),
                     nearness: place.nearness_from_elsewhere(&backend.for_zones),
                     address: address.to_canonical(),
                     ports: self.usable_ports(
@@ -350,7 +381,20 @@ impl<'a> Services<'a> {
                 });
             }
         }
-        Candidates { backends: candidates, clusters }
+        Candidates {
+            backends: candidates,
+            clusters,
+            seed: crate::policy::hash(self.local.node.as_str().as_bytes()) as usize,
+        }
+    }
+
+    /// Why new connections avoid a reachable node. A node without a health address cannot prove its path.
+    fn path_fault(&self, node: &NodeRef) -> Option<PathFault> {
+        let needs_proof = || {
+            node.cluster != self.local.cluster
+                && self.topology.node(node).is_some_and(|node| !node.health.is_empty())
+        };
+        self.quality.fault(node).filter(|fault| *fault != PathFault::Unproven || needs_proof())
     }
 
     fn local_candidate<'s>(
@@ -360,7 +404,9 @@ impl<'a> Services<'a> {
         backend: &'s LocalBackend,
     ) -> Option<Candidate<'s>> {
         let is_draining = !backend.ready;
-        if is_draining && !(backend.serving && backend.terminating) {
+        if is_draining && !(backend.serving && backend.terminating)
+            || self.traffic.is_withdrawn(service, &self.local.cluster)
+        {
             return None;
         }
         let address = address.to_canonical();
@@ -373,6 +419,7 @@ impl<'a> Services<'a> {
             is_removed: self.traffic.removes(service, &self.local.cluster, node_name),
             location: if is_here { Location::ThisNode } else { Location::ThisCluster },
             is_draining,
+            path_fault: node.as_ref().and_then(|node| self.path_fault(node)),
             is_unreachable: !is_here && node.is_some_and(|node| !self.reachability.is_reachable(&node)),
             nearness: self.place().nearness(backend.hints.as_deref()),
             address,
@@ -448,6 +495,11 @@ fn take_reduced_room(
 ) -> Option<FullMap> {
     let map = |name| FullMap { name, size: if name == "backends" { limits.backends } else { limits.tables } };
     let mut full = take_room(spec, room)?;
+    if !spec.standby.is_empty() {
+        spec.standby.clear();
+        problems.push(Problem::StandbyWithoutRoom { service: name.clone(), map: map(full) });
+        full = take_room(spec, room)?;
+    }
     if spec.backends.iter().any(|backend| backend.weight == 0) {
         spec.backends.retain(|backend| backend.weight > 0);
         problems.push(Problem::SessionsWithoutRoom { service: name.clone(), map: map(full) });
@@ -473,7 +525,8 @@ fn drop_weights(spec: &mut ServiceSpec) -> bool {
 /// The entries of a frontend in `backends` and `tables`.
 fn room_of(spec: &ServiceSpec) -> (usize, usize) {
     let keeps_positions = spec.settings.affinity_seconds > 0;
-    let positions = spec.backends.len() * if keeps_positions { MAX_POSITIONS_PER_BACKEND } else { 1 };
+    let positions = spec.backends.len() * if keeps_positions { MAX_POSITIONS_PER_BACKEND } else { 1 }
+        + spec.standby.len();
     // Those without a weight have no slots.
     let weights = || spec.backends.iter().map(|backend| backend.weight).filter(|weight| *weight > 0);
     let has_table =
@@ -502,6 +555,10 @@ const fn settings_of(service: &LocalService, id: u32) -> ServiceSettings {
         affinity_seconds: service.balance.session_affinity_seconds,
         is_restricted: false,
         is_for_this_node: false,
+        // They depend on the frontend.
+        tries: 0,
+        timeout_shift: 0,
+        has_limit: service.balance.failover.passive_health.max_connections > 0,
     }
 }
 

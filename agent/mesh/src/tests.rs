@@ -13,6 +13,7 @@ mod map_limits;
 mod map_writes;
 mod named_ports;
 mod nodes_and_pods;
+mod outliers;
 mod policy;
 mod policy_explanation;
 mod record_order;

@@ -63,6 +63,12 @@ pub(crate) struct WantedFault {
     pub(crate) request: faults::Fault,
 }
 
+impl WantedFault {
+    fn withdraws(&self) -> bool {
+        self.request.effect.is_some_and(|effect| effect.withdraw)
+    }
+}
+
 pub(crate) enum FaultRequest {
     /// `lease`: `None` to check only whether the node can inject the fault.
     Inject {
@@ -184,10 +190,21 @@ impl Faults {
         present.collect()
     }
 
+    /// The backends that faults take out of their services.
+    pub(crate) fn withdrawn(&self) -> impl Iterator<Item = &ClusterPart> {
+        self.0
+            .values()
+            .map(|fault| &fault.wanted)
+            .filter(|wanted| wanted.withdraws())
+            .map(|wanted| &wanted.part)
+    }
+
     /// Computes the contents of the maps. Parts of the mesh that have gone have no targets.
     pub(crate) fn maps(&self, mesh: &Mesh) -> FaultMaps {
         let mut maps = FaultMaps::default();
-        for PresentFault { number, wanted, deadline } in self.0.values() {
+        for PresentFault { number, wanted, deadline } in
+            self.0.values().filter(|fault| !fault.wanted.withdraws())
+        {
             let deadline = u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX);
             let WantedFault { loss, delay_millis, flags, .. } = *wanted;
             let fault = Fault { deadline, loss, flags, delay_millis, hold_interface: 0 };

@@ -68,6 +68,8 @@ const MAX_REPORTED: usize = 10;
 const MAX_FAILOVERS: usize = 50;
 /// How often interfaces and routes are compared with the desired state.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the thread that prepares larger maps is checked.
+const GROWTH_INTERVAL: Duration = Duration::from_millis(50);
 /// Longest sleep while traffic is being shifted. The clock of the node may be set meanwhile.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -249,6 +251,7 @@ impl Reconciler {
                 () = sleep_until(wake_at) => false,
             };
             self.remove_expired_faults().await;
+            let is_urgent = self.datapath.use_larger_maps() || is_urgent;
             self.is_dirty |= self.until_traffic_change().is_some_and(|left| left.is_zero());
             if self.is_dirty && (is_urgent || Instant::now() >= self.next_pass) {
                 self.pass().await;
@@ -260,8 +263,13 @@ impl Reconciler {
         }
     }
 
-    const fn state(&self) -> NodeState<'_> {
-        NodeState { mesh: &self.mesh, endpoints: &self.endpoints, datapath: &self.datapath }
+    fn state(&self) -> NodeState<'_> {
+        NodeState {
+            mesh: &self.mesh,
+            endpoints: &self.endpoints,
+            datapath: &self.datapath,
+            is_current: self.progress.is_running() && !self.is_dirty,
+        }
     }
 
     fn wake_at(&self) -> Instant {
@@ -269,7 +277,8 @@ impl Reconciler {
         // A change that is due waits for the next pass.
         let next_shift = self.until_traffic_change().filter(|_| !self.is_dirty);
         let next_shift = next_shift.map(|left| Instant::now() + left.min(CLOCK_INTERVAL));
-        let times = [self.progress.deadline(), next_pass, next_shift, self.next_fault_deadline()];
+        let growth = self.datapath.is_growing().then(|| Instant::now() + GROWTH_INTERVAL);
+        let times = [self.progress.deadline(), growth, next_pass, next_shift, self.next_fault_deadline()];
         let next = times.into_iter().flatten().min();
         next.unwrap_or_else(|| Instant::now() + AUDIT_INTERVAL)
     }
@@ -325,6 +334,8 @@ impl Reconciler {
 
     fn first_read_completed(&mut self) {
         self.mesh.set_complete(true);
+        // Only now does the mesh know which peers had traffic before this agent.
+        self.mesh.set_path_quality(&self.inputs.health.borrow().quality);
         if self.progress.needs_probes() {
             // Even an empty list has to reach the prober: only then can it report that it has settled.
             self.outputs.probe_targets.send_replace(self.probe_targets());
@@ -383,7 +394,8 @@ impl Reconciler {
             self.mesh.set_reachability(&self.reachability);
             self.are_sockets_stale = true;
         }
-        let has_changed = self.mesh.set_path_mtus(&health.mtus) || has_changed;
+        let has_changed =
+            self.mesh.set_path_mtus(&health.mtus) | self.mesh.set_path_quality(&health.quality) | has_changed;
         self.is_dirty |= has_changed || has_settled;
         has_changed || has_settled
     }
@@ -563,12 +575,13 @@ impl Reconciler {
     }
 
     fn publish_status(&self) {
-        let is_current = self.progress.is_running() && !self.is_dirty;
+        let is_current = self.state().is_current;
         // A dual-stack endpoint has two entries.
         let endpoints: BTreeSet<u16> =
             self.datapath.maps().endpoints.values().map(|entry| entry.id).collect();
         self.outputs.status.send_if_modified(|status| {
             let now = SyncStatus {
+                has_faults: !self.faults.is_empty(),
                 synced_feeds: self.progress.synced_feeds(),
                 current_at: self.progress.current_at(),
                 applied_revision: self
@@ -602,7 +615,7 @@ fn pause_after(pass: Duration, scope: PassScope) -> Duration {
 }
 
 /// The time in milliseconds since 1970.
-fn unix_millis() -> i64 {
+pub(crate) fn unix_millis() -> i64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
 }

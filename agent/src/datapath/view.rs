@@ -18,13 +18,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use landbridge_agent_mesh::{
-    AddressName, Arrival, Departure, FirstPacket, Mesh, MeshNode, PolicyExplanation, PolicyLookup, Question,
-    ServiceAddressError,
+    AddressName, Arrival, CalledService, Departure, DrainedBackend, FirstPacket, Mesh, MeshNode,
+    PolicyExplanation, PolicyLookup, Question, ServiceAddressError,
 };
 use landbridge_api::maps::ListResponse;
 use landbridge_bpf_loader::DatapathError;
 use landbridge_bpf_maps::{Address, ServiceKey, SocketTranslation};
-use landbridge_kvstore_schema::{ClusterName, FailoverReport, Labels, NamespacedName};
+use landbridge_kvstore_schema::{
+    AppliedDrains, ClusterName, ConnectErrors, EjectionCause, FailoverReport, Labels, NamespacedName,
+    ServiceReport,
+};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -53,6 +56,8 @@ pub(crate) struct SyncStatus {
     pub(crate) endpoints: u32,
     /// Whether the last pass wrote everything.
     pub(crate) is_written: bool,
+    /// Whether a drill injects a fault.
+    pub(crate) has_faults: bool,
     /// The first problems of the last pass, one sentence each.
     pub(crate) problems: Arc<[String]>,
     /// The first of [`Mesh::failovers`](landbridge_agent_mesh::Mesh::failovers).
@@ -60,6 +65,19 @@ pub(crate) struct SyncStatus {
     /// The first of [`Mesh::services_without_backends`](landbridge_agent_mesh::Mesh::services_without_backends).
     pub(crate) without_backends: Arc<BTreeSet<NamespacedName>>,
 }
+
+/// What has become of the connections from this node to services.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ServiceHealth {
+    pub(crate) reports: BTreeMap<NamespacedName, ServiceReport>,
+    /// Accepted connections, and errors, since the agent knows the service.
+    pub(crate) totals: BTreeMap<NamespacedName, (u64, ConnectErrors)>,
+    /// By client and backend.
+    pub(crate) ejected: BTreeMap<(IpAddr, SocketAddr), (NamespacedName, EjectionCause)>,
+}
+
+/// The services that clients call, and the [tags](landbridge_bpf_maps::Endpoint::tag) of this node's pods.
+pub(crate) type CalledServices = (BTreeMap<u32, CalledService>, BTreeMap<Address, u16>);
 
 /// Why a query has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -125,6 +143,9 @@ pub(crate) enum Query {
     Depart { question: Box<Question>, reply: Reply<Departure> },
     Arrive { packet: FirstPacket, arrival: Arrival, reply: Reply<Reception> },
     MapEntries { query: Box<MapQuery>, reply: Reply<ListResponse> },
+    CalledServices { ids: Option<BTreeSet<u32>>, reply: Reply<CalledServices> },
+    AppliedDrains { reply: Reply<Option<BTreeMap<ClusterName, AppliedDrains>>> },
+    DrainedBackends { reply: Reply<Option<(i64, Vec<DrainedBackend>)>> },
 }
 
 /// The state that queries read.
@@ -133,6 +154,8 @@ pub(crate) struct NodeState<'a> {
     pub(crate) mesh: &'a Mesh,
     pub(crate) endpoints: &'a Endpoints,
     pub(crate) datapath: &'a DatapathWriter,
+    /// Whether the maps have all that the mesh knows.
+    pub(crate) is_current: bool,
 }
 
 /// Sends queries and reads the [`SyncStatus`]. Cheap to clone.
@@ -140,17 +163,25 @@ pub(crate) struct NodeState<'a> {
 pub(crate) struct NodeView {
     queries: mpsc::Sender<Query>,
     status: watch::Receiver<SyncStatus>,
+    service_health: watch::Receiver<Arc<ServiceHealth>>,
 }
 
 impl NodeView {
     /// Creates a view and the queue that the reconciler reads.
-    pub(crate) fn new(status: watch::Receiver<SyncStatus>) -> (Self, mpsc::Receiver<Query>) {
+    pub(crate) fn new(
+        status: watch::Receiver<SyncStatus>,
+        service_health: watch::Receiver<Arc<ServiceHealth>>,
+    ) -> (Self, mpsc::Receiver<Query>) {
         let (queries, queue) = mpsc::channel(QUEUE_LEN);
-        (Self { queries, status }, queue)
+        (Self { queries, status, service_health }, queue)
     }
 
     pub(crate) fn status(&self) -> SyncStatus {
         self.status.borrow().clone()
+    }
+
+    pub(crate) fn service_health(&self) -> Arc<ServiceHealth> {
+        Arc::clone(&self.service_health.borrow())
     }
 
     /// Waits until the status changes. Never returns after the reconciler has ended.
@@ -221,6 +252,26 @@ impl NodeView {
         self.send(|reply| Query::MapEntries { query, reply }).await
     }
 
+    /// See [`Mesh::called_services`].
+    pub(crate) async fn called_services(
+        &self,
+        ids: Option<BTreeSet<u32>>,
+    ) -> Result<CalledServices, QueryError> {
+        self.send(|reply| Query::CalledServices { ids, reply }).await
+    }
+
+    /// Returns the drains that the maps reflect; `None` while a pass is due.
+    pub(crate) async fn applied_drains(
+        &self,
+    ) -> Result<Option<BTreeMap<ClusterName, AppliedDrains>>, QueryError> {
+        self.send(|reply| Query::AppliedDrains { reply }).await
+    }
+
+    /// See [`Mesh::drained_backends`].
+    pub(crate) async fn drained_backends(&self) -> Result<Option<(i64, Vec<DrainedBackend>)>, QueryError> {
+        self.send(|reply| Query::DrainedBackends { reply }).await
+    }
+
     async fn send<T>(&self, query: impl FnOnce(Reply<T>) -> Query) -> Result<T, QueryError> {
         let (reply, answer) = oneshot::channel();
         self.queries.send(query(reply)).await.map_err(|_| QueryError::Stopping)?;
@@ -248,6 +299,17 @@ impl Query {
             Self::Depart { question, reply } => drop(reply.send(state.depart(&question))),
             Self::Arrive { packet, arrival, reply } => drop(reply.send(state.arrive(&packet, arrival))),
             Self::MapEntries { query, reply } => drop(reply.send(state.map_entries(&query))),
+            Self::CalledServices { ids, reply } => {
+                let tags = state.datapath.maps().endpoints.iter().map(|(address, pod)| (*address, pod.tag()));
+                drop(reply.send(Ok((state.mesh.called_services(ids.as_ref()), tags.collect()))));
+            }
+            Self::AppliedDrains { reply } => {
+                drop(
+                    reply
+                        .send(Ok(state.is_current.then(|| state.mesh.applied_drains(state.datapath.maps())))),
+                );
+            }
+            Self::DrainedBackends { reply } => drop(reply.send(Ok(state.mesh.drained_backends()))),
         }
     }
 }

@@ -158,6 +158,20 @@ impl DatapathWriter {
         replaced.is_ok()
     }
 
+    /// Whether larger maps are being prepared. Call [`DatapathWriter::use_larger_maps`] from time to time then.
+    pub(crate) const fn is_growing(&self) -> bool {
+        self.maps.is_growing()
+    }
+
+    /// Continues with larger maps if they are ready. Returns whether they were.
+    pub(crate) fn use_larger_maps(&mut self) -> bool {
+        let is_ready = self.maps.has_larger_maps();
+        if is_ready {
+            block_in_place(|| self.maps.complete_growth());
+        }
+        is_ready
+    }
+
     /// Lets the map of connected sockets grow long before it is full.
     pub(crate) fn make_room_for_sockets(&mut self) {
         block_in_place(|| self.maps.make_room_for_sockets());

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::FirstPacket;
 use landbridge_api::trace::RecentDrops;
-use landbridge_bpf_maps::Address;
+use landbridge_bpf_maps::{Address, EventKind, Reason};
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
@@ -36,14 +36,16 @@ pub(crate) async fn recent_drops(
             }
             if is_drop_of(flow, packet) {
                 packets += 1;
-                last.get_or_insert(flow.time);
+                last.get_or_insert((flow.time, flow.drop_reason));
             }
         }
         yield_now().await;
     }
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let last_millis_ago = millis(now.duration_since(last?).unwrap_or_default());
-    Some(RecentDrops { packets, last_millis_ago, period_millis: millis(PERIOD) })
+    let (last, reason) = last?;
+    let reason = reason.map_or("", Reason::name).to_owned();
+    let last_millis_ago = millis(now.duration_since(last).unwrap_or_default());
+    Some(RecentDrops { packets, last_millis_ago, period_millis: millis(PERIOD), reason })
 }
 
 fn is_drop_of(flow: &Flow, packet: &FirstPacket) -> bool {
@@ -54,7 +56,11 @@ fn is_drop_of(flow: &Flow, packet: &FirstPacket) -> bool {
         FlowDetails::Packet(details) if details.icmp_type.is_some() => details.icmp_type == Some(packet.port),
         _ => flow.destination.as_ref().is_some_and(|destination| destination.port == packet.port),
     };
+    // A policy's drop also has a verdict event.
+    let is_verdict =
+        matches!(&flow.details, FlowDetails::Packet(details) if details.kind == EventKind::PolicyVerdict);
     flow.verdict == Verdict::Dropped
+        && !is_verdict
         && flow.protocol == packet.protocol
         && is_same_port
         && is_at(&flow.source, packet.source)

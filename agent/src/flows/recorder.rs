@@ -22,6 +22,8 @@ use crate::flows::flow::{Flow, ICMP, ICMP6, TCP, trace_point_name};
 /// Ports with a time series of their own. Packets to others are counted for the port `other`, because a port scan could
 /// create tens of thousands.
 const MAX_PORTS: usize = 1000;
+/// Linux selects the ports of clients from here on (`ip_local_port_range`).
+const FIRST_CLIENT_PORT: u16 = 32_768;
 
 /// Name and value of each label.
 type Labels<const N: usize> = [(&'static str, String); N];
@@ -108,7 +110,10 @@ impl FlowRecorder {
             let port = flow.destination.as_ref().map_or(0, |destination| destination.port);
             let port = if matches!(flow.protocol, ICMP | ICMP6) { 0 } else { port };
             let is_known = self.ports.contains(&(flow.protocol, port));
-            if !is_known && self.ports.len() < MAX_PORTS {
+            // A packet from the middle of an unknown connection may go to the port of its client.
+            let flags = tcp_flags(packet.tcp_flags);
+            let is_server = port < FIRST_CLIENT_PORT || flags.syn && !flags.ack;
+            if !is_known && is_server && self.ports.len() < MAX_PORTS {
                 self.ports.insert((flow.protocol, port));
             }
             let is_counted = is_known || self.ports.contains(&(flow.protocol, port));
@@ -176,19 +181,21 @@ mod tests {
         if let crate::flows::flow::FlowDetails::Packet(packet) = &mut ping.details {
             packet.icmp_type = Some(8);
         }
-        let flows_to_many_ports = (1..=2000).map(port).chain([denied, ping]).map(Arc::new);
+        let flows_to_many_ports =
+            [46_712].into_iter().chain(1..=2000).map(port).chain([denied, ping]).map(Arc::new);
         recorder.record(flows_to_many_ports.collect());
         recorder.record_lost(3);
         flows.borrow().missed.inc_by(4);
-        assert_eq!(flows.borrow().seen(), 2002);
+        assert_eq!(flows.borrow().seen(), 2003);
         let mut text = String::new();
         encoding::text::encode(&mut text, &registry).unwrap();
+        assert!(!text.contains("46712"));
         for line in [
             "hubble_flows_processed_total{protocol=\"TCP\",type=\"Drop\",subtype=\"\",verdict=\"DROPPED\"} 1",
             "hubble_drop_total{reason=\"POLICY_DENIED\",protocol=\"TCP\"} 1",
-            "hubble_tcp_flags_total{flag=\"SYN-ACK\",family=\"IPv4\"} 2000",
+            "hubble_tcp_flags_total{flag=\"SYN-ACK\",family=\"IPv4\"} 2001",
             "hubble_port_distribution_total{protocol=\"TCP\",port=\"443\"} 1",
-            "hubble_port_distribution_total{protocol=\"TCP\",port=\"other\"} 1000",
+            "hubble_port_distribution_total{protocol=\"TCP\",port=\"other\"} 1001",
             "hubble_lost_events_total{source=\"perf_event_ring_buffer\"} 3",
             "hubble_lost_events_total{source=\"hubble_ring_buffer\"} 4",
             "hubble_icmp_total{family=\"IPv4\",type=\"EchoRequest\"} 1",

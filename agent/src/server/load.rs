@@ -41,6 +41,7 @@ const MAX_RUNS: usize = 4;
 const MAX_OPEN_CALLS: usize = 2000;
 /// The agent keeps the other file descriptors for itself.
 const SHARE_OF_FILES: u64 = 4;
+const MAX_LONG_LIVED: u32 = 100;
 const MAX_RATE: u32 = 1000;
 const MAX_TIMEOUT: Duration = Duration::from_mins(1);
 const MAX_DURATION: Duration = Duration::from_hours(24);
@@ -96,7 +97,7 @@ impl Load for LoadService {
         let mut ticks = interval(settings.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let start = Instant::now();
-        let run = Run {
+        let mut run = Run {
             target: Arc::new(target),
             node: self.node.node.to_string(),
             view: self.view.clone(),
@@ -106,9 +107,13 @@ impl Load for LoadService {
             end: start + settings.duration,
             ticks,
             calls: JoinSet::new(),
+            long_lived: JoinSet::new(),
             clusters: BTreeMap::new(),
             _permit: permit,
         };
+        for _ in 0..request.long_lived.min(MAX_LONG_LIVED) {
+            run.hold();
+        }
         let responses = stream::unfold(run, |mut run| async move {
             let response = run.next().await?;
             Some((Ok(response), run))
@@ -165,6 +170,8 @@ struct Run {
     end: Instant,
     ticks: Interval,
     calls: JoinSet<Ended>,
+    /// Each ends when its connection breaks.
+    long_lived: JoinSet<Ended>,
     /// The cluster of each backend so far. A backend that is removed after a failure keeps its cluster.
     clusters: BTreeMap<IpAddr, String>,
     _permit: OwnedSemaphorePermit,
@@ -177,18 +184,30 @@ impl Run {
             return None;
         }
         let due = Instant::now() + RESPONSE_INTERVAL;
-        let (mut ended, mut skipped) = (Vec::new(), 0);
+        let (mut ended, mut broken, mut skipped) = (Vec::new(), Vec::new(), 0);
         loop {
             let is_over = Instant::now() >= self.end;
             tokio::select! {
                 () = sleep_until(due) => break,
                 _ = self.ticks.tick(), if !is_over => skipped += u32::from(!self.call()),
                 Some(call) = self.calls.join_next() => ended.extend(call.ok()),
+                Some(connection) = self.long_lived.join_next() => {
+                    broken.extend(connection.ok());
+                    self.hold();
+                }
             }
         }
         self.find_clusters(&ended).await;
-        let calls = ended.iter().map(|call| self.message(call)).collect();
-        Some(RunResponse { calls, skipped, node: self.node.clone() })
+        self.find_clusters(&broken).await;
+        let [calls, broken] =
+            [ended, broken].map(|calls| calls.iter().map(|call| self.message(call)).collect());
+        Some(RunResponse { calls, skipped, node: self.node.clone(), broken })
+    }
+
+    /// Opens a long-lived connection.
+    fn hold(&mut self) {
+        let (target, connected) = (Arc::clone(&self.target), Arc::clone(&self.connected));
+        self.long_lived.spawn(async move { target.hold(&connected).await });
     }
 
     /// Starts a call. Returns false if too many are open.

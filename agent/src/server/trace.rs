@@ -9,16 +9,19 @@
 mod manifest;
 mod wire;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use landbridge_agent_mesh::{FirstPacket, NodeRef};
+use landbridge_agent_mesh::{FirstPacket, NodeRef, Sender};
 use landbridge_api::trace::trace_server::Trace;
 use landbridge_api::trace::{
     ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, FindRequest, FindResponse, Obstacle, Step,
 };
+use landbridge_bpf_maps::BackendKey;
+use landbridge_bpf_verdict::packet::protocol::TCP;
 use landbridge_daemon::chain;
-use landbridge_kvstore_schema::NamespacedName;
+use landbridge_kvstore_schema::{EjectionCause, NamespacedName};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
@@ -40,10 +43,19 @@ impl Trace for TraceService {
         let request = request.into_inner();
         check_node(&self.node, &request.node)?;
         let question = wire::question(request, &self.node.cluster)?;
+        let (is_from_node, health) = (question.sender == Sender::Node, self.view.service_health());
         let departure = self.view.depart(question).await.map_err(|error| unavailable(&error))?;
         let mut response = wire::departure(&departure, &self.node.node);
         for (way, message) in departure.ways.iter().zip(&mut response.ways) {
             message.drops = recent_drops(&self.flows, &way.packet, SystemTime::now()).await;
+            let FirstPacket { source, destination, port, .. } = way.packet;
+            let client = if is_from_node { BackendKey::NODE } else { source };
+            let ejected = health.ejected.get(&(client.into(), SocketAddr::new(destination.into(), port)));
+            message.steps.extend(
+                ejected
+                    .filter(|_| way.packet.protocol == TCP)
+                    .map(|(service, cause)| ejection_step(service, *cause)),
+            );
         }
         Ok(Response::new(response))
     }
@@ -78,6 +90,13 @@ pub(super) fn check_node(own: &NodeRef, node: &str) -> Result<(), Status> {
 
 pub(super) fn unavailable(error: &QueryError) -> Status {
     Status::unavailable(chain(error))
+}
+
+fn ejection_step(service: &NamespacedName, cause: EjectionCause) -> Step {
+    let text =
+        format!("the backend {}, so it is ejected from service {service} for this client", cause.text());
+    let advice = "look at the log of the backend; it is tried again by itself".to_owned();
+    Step { name: "health".to_owned(), text, obstacle: Some(Obstacle { advice, ..Obstacle::default() }) }
 }
 
 /// Says whether a process of the pod listens at the port.

@@ -7,22 +7,25 @@
 //! Each check looks at all sockets, not at what changed. So an agent that starts also finds what it missed.
 
 mod diagnosis;
+mod drained;
 mod listening;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use landbridge_bpf_loader::ConnectedSockets;
-use landbridge_bpf_maps::SocketTranslation;
+use landbridge_bpf_loader::{ConnectedSockets, ConnectionEnds};
+use landbridge_bpf_maps::{Address, SocketTranslation};
 use landbridge_daemon::chain;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
+pub(crate) use self::drained::DrainedSockets;
 pub(crate) use self::listening::{Listening, listening};
 
 use self::diagnosis::{Diagnosis, Socket, TCP, UDP};
@@ -37,6 +40,8 @@ pub(crate) struct SocketTerminator {
     view: NodeView,
     /// Each new value starts a check.
     checks: watch::Receiver<()>,
+    /// Number of terminated sockets.
+    terminated: watch::Sender<u64>,
 }
 
 /// The translated sockets of one network namespace.
@@ -45,7 +50,10 @@ struct Namespace {
     sockets: Vec<TranslatedSocket>,
 }
 
-/// A socket that called a service and is connected to a backend.
+/// See [`ConnectedSockets::redirected`].
+type Redirected = BTreeMap<ConnectionEnds, (Address, [u8; 2])>;
+
+/// A socket that called a service, and the backend that has its connection.
 struct TranslatedSocket {
     socket: Socket,
     translation: SocketTranslation,
@@ -53,7 +61,12 @@ struct TranslatedSocket {
 
 impl SocketTerminator {
     pub(crate) fn new(connected: Arc<ConnectedSockets>, view: NodeView, checks: watch::Receiver<()>) -> Self {
-        Self { connected, view, checks }
+        Self { connected, view, checks, terminated: watch::Sender::default() }
+    }
+
+    /// Returns the number of sockets that were terminated so far.
+    pub(crate) fn terminated(&self) -> watch::Receiver<u64> {
+        self.terminated.subscribe()
     }
 
     /// Checks sockets whenever the reconciler asks for it. Never returns.
@@ -70,11 +83,23 @@ impl SocketTerminator {
 
     /// Whether a socket may be stale, according to the BPF maps. Reading them is much cheaper than listing sockets, for
     /// which the kernel walks through its table of connections once for each pod.
-    async fn may_have_stale_sockets(&self) -> Result<bool, QueryError> {
+    async fn may_have_stale_sockets(&self, redirected: &Redirected) -> Result<bool, QueryError> {
         let connected = Arc::clone(&self.connected);
-        let Ok(Ok(translations)) = spawn_blocking(move || connected.translations()).await else {
+        let Ok(Ok(mut translations)) = spawn_blocking(move || connected.translations()).await else {
             return Ok(true);
         };
+        let moves: BTreeSet<_> = redirected.iter().map(|([_, first], present)| (*first, *present)).collect();
+        let moved = translations.iter().flat_map(|&translation| {
+            let first = (translation.backend, translation.backend_port);
+            let moves =
+                moves.range((first, Default::default())..).take_while(move |(from, _)| *from == first);
+            moves.map(move |&(_, (backend, backend_port))| SocketTranslation {
+                backend,
+                backend_port,
+                ..translation
+            })
+        });
+        translations.append(&mut moved.collect());
         // The maps do not have the protocol.
         let with_protocols =
             |translation| [TCP, UDP].map(|protocol| ServiceConnection { protocol, translation });
@@ -83,7 +108,9 @@ impl SocketTerminator {
     }
 
     async fn check(&self) -> Result<(), QueryError> {
-        if !self.may_have_stale_sockets().await? {
+        let connected = Arc::clone(&self.connected);
+        let Ok(Ok(redirected)) = spawn_blocking(move || connected.redirected()).await else { return Ok(()) };
+        if !self.may_have_stale_sockets(&redirected).await? {
             return Ok(());
         }
         let endpoints = self.view.endpoints().await?.into_iter();
@@ -99,6 +126,7 @@ impl SocketTerminator {
         let stale = self.view.stale_connections(connections).await?;
         let terminated = spawn_blocking(move || terminate(&namespaces, &stale)).await.unwrap_or_default();
         if terminated > 0 {
+            self.terminated.send_modify(|sum| *sum += terminated as u64);
             info!(sockets = terminated, "terminated sockets whose backend is gone");
         }
         Ok(())
@@ -115,6 +143,18 @@ impl TranslatedSocket {
         let peer = (socket.id.destination_address.into(), socket.id.destination_port.to_be_bytes());
         let is_current = peer == (translation.backend, translation.backend_port);
         is_current.then_some(Self { socket, translation })
+    }
+
+    /// Replaces the backend if a second try has led to another one.
+    fn follow(&mut self, redirected: &Redirected) {
+        let (id, translation) = (&self.socket.id, &mut self.translation);
+        let ends = [
+            (id.source_address.into(), id.source_port.to_be_bytes()),
+            (translation.backend, translation.backend_port),
+        ];
+        if let Some(present) = redirected.get(&ends).filter(|_| self.socket.protocol == TCP) {
+            (translation.backend, translation.backend_port) = *present;
+        }
     }
 
     const fn connection(&self) -> ServiceConnection {
@@ -154,7 +194,14 @@ fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
             }
         }
     });
-    namespaces.collect()
+    let mut namespaces: Vec<Namespace> = namespaces.collect();
+    // After the sockets, so that it has all of them that are established.
+    let Ok(redirected) = connected.redirected() else { return Vec::new() };
+    namespaces
+        .iter_mut()
+        .flat_map(|namespace| &mut namespace.sockets)
+        .for_each(|socket| socket.follow(&redirected));
+    namespaces
 }
 
 /// Destroys the sockets that are `stale`, which has one value per socket. Returns how many still existed.

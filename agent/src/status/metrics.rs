@@ -3,7 +3,7 @@
 //! Drop counters keep Cilium's names, so that existing dashboards work. No label has the name `cluster`, `namespace` or
 //! `service`, because Prometheus adds these to say where the metric comes from.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use landbridge_daemon::metrics::collector::Collector;
@@ -12,10 +12,12 @@ use landbridge_daemon::metrics::metrics::counter::ConstCounter;
 use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
 use landbridge_daemon::metrics::metrics::histogram::{Histogram, exponential_buckets};
 use landbridge_daemon::metrics::{Registry, Unit, encode_certificates, encode_samples};
-use landbridge_kvstore_schema::{ClusterName, NodeReport};
+use landbridge_kvstore_schema::{
+    ClusterName, ConnectErrors, NamespacedName, NodeReport, PathFault, PathReport,
+};
 use tokio::sync::watch;
 
-use crate::datapath::view::{NodeView, SyncStatus};
+use crate::datapath::view::{NodeView, ServiceHealth, SyncStatus};
 use crate::store::feeds::PREFIXES;
 
 /// Registers the duration of the reconciler's passes.
@@ -44,6 +46,7 @@ pub(crate) struct NodeMetrics {
 impl Collector for NodeMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         encode_status(&mut encoder, &self.view.status())?;
+        encode_services(&mut encoder, &self.view.service_health())?;
         let report = self.reports.borrow().clone();
         report.map_or(Ok(()), |report| encode_report(&mut encoder, &report, &self.cluster))
     }
@@ -71,6 +74,56 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
     let age = status.current_at.map(|at| ([], ConstGauge::new(at.elapsed().as_secs_f64())));
     let help = "Time since the agent last had all changes of the store, normally below 15 s";
     encode_samples(encoder, "landbridge_agent_store_age", help, Some(&Unit::Seconds), age)
+}
+
+/// Encodes what has become of the TCP connections to the services that this node's clients call.
+fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) -> fmt::Result {
+    let label = |service: &NamespacedName| ("called_service", service.to_string());
+    let results = health.totals.iter().flat_map(|(service, (accepted, errors))| {
+        let ConnectErrors { refused, unanswered, stalled, failed } = *errors;
+        [
+            ("accepted", *accepted),
+            ("refused", refused),
+            ("unanswered", unanswered),
+            ("stalled", stalled),
+            ("failed", failed),
+        ]
+        .map(|(result, count)| ([label(service), ("result", result.to_owned())], ConstCounter::new(count)))
+    });
+    let help = "Results of TCP connections to a service. Refused and unanswered count tries; failed, connections without a try left";
+    encode_samples(encoder, "landbridge_agent_service_connects", help, None, results)?;
+    let gauge = |value: u64| ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
+    let open = health.reports.iter().flat_map(|(service, report)| {
+        report
+            .open
+            .iter()
+            .map(move |(cluster, open)| ([label(service), ("to_cluster", cluster.to_string())], gauge(*open)))
+    });
+    encode_samples(
+        encoder,
+        "landbridge_agent_service_open_connections",
+        "Open TCP connections to a service",
+        None,
+        open,
+    )?;
+    let is_failing = |service| health.reports.get(service).is_some_and(|report| report.has_too_many_errors);
+    let help = "1 for each service with more refused and unanswered tries than it allows";
+    encode_samples(
+        encoder,
+        "landbridge_agent_service_failing",
+        help,
+        None,
+        health.totals.keys().map(|service| ([label(service)], gauge(is_failing(service).into()))),
+    )?;
+    let mut ejected: BTreeMap<&NamespacedName, BTreeSet<_>> =
+        health.totals.keys().map(|service| (service, BTreeSet::new())).collect();
+    for ((_, backend), (service, _)) in &health.ejected {
+        ejected.entry(service).or_default().insert(backend);
+    }
+    let ejected =
+        ejected.into_iter().map(|(service, backends)| ([label(service)], gauge(backends.len() as u64)));
+    let help = "Backends of a service that are ejected for at least one client";
+    encode_samples(encoder, "landbridge_agent_service_ejected_backends", help, None, ejected)
 }
 
 fn encode_report(
@@ -130,6 +183,23 @@ fn encode_peers(
     });
     let help = "Longest round trip to the reachable nodes of a connected cluster";
     encode_samples(encoder, "landbridge_peer_rtt", help, Some(&Unit::Seconds), round_trips)?;
+
+    let loss = report.paths.iter().map(|(cluster, nodes)| {
+        let highest = nodes.values().map(|path| path.loss_percent).max().unwrap_or_default();
+        (label("to_cluster", cluster), ConstGauge::new(f64::from(highest) / 100.0))
+    });
+    let help = "Highest share of lost probes on the paths to a cluster, there and back";
+    encode_samples(encoder, "landbridge_agent_path_loss_ratio", help, None, loss)?;
+
+    let avoided = report.paths.iter().map(|(cluster, nodes)| {
+        let is_bad = |path: &&PathReport| matches!(path.fault, Some(PathFault::Lossy | PathFault::Slow));
+        (
+            label("to_cluster", cluster),
+            ConstGauge::new(i64::try_from(nodes.values().filter(is_bad).count()).unwrap_or(i64::MAX)),
+        )
+    });
+    let help = "Nodes that this one avoids because their path is lossy or slow, by cluster";
+    encode_samples(encoder, "landbridge_agent_degraded_nodes", help, None, avoided)?;
 
     let unreachable = report.paths.iter().map(|(cluster, nodes)| {
         let count = nodes.values().filter(|path| !path.reachable).count();
@@ -200,7 +270,10 @@ mod tests {
         };
         let map = MapUsage { name: "policy".to_owned(), entries: 7, size: 100, evicts: false };
         let node = |name, reachable, round_trip_micros| {
-            (ObjectName::new(name).unwrap(), PathReport { reachable, round_trip_micros, mtu: 0 })
+            (
+                ObjectName::new(name).unwrap(),
+                PathReport { reachable, round_trip_micros, ..PathReport::default() },
+            )
         };
         let shares = [(cluster("a"), 250), (cluster("b"), 750)].into();
         let failover = FailoverReport { shares, reason: "1 of 4 backends in a is healthy".to_owned() };
@@ -227,7 +300,7 @@ mod tests {
         let (_report, reports) = watch::channel(Some(report));
         let mut registry = registry("agent", "1.0.0");
         register_pass_duration(&mut registry).observe(0.002);
-        let view = NodeView::new(status).0;
+        let view = NodeView::new(status, watch::channel(Arc::default()).1).0;
         registry.register_collector(Box::new(NodeMetrics { cluster: cluster("a"), view, reports }));
         let mut text = String::new();
         encoding::text::encode(&mut text, &registry).unwrap();

@@ -9,13 +9,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::join3;
 use landbridge_agent_mesh::NodeRef;
 use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
-    ClusterName, DropCount, IpPrefix, LandbridgeRecord, NodeReport, ObjectName, PathReport,
+    AppliedDrains, ClusterName, ConnectErrors, DrainedConnections, DropCount, IpPrefix, LandbridgeRecord,
+    NodeReport, ObjectName, PathReport,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -52,6 +53,8 @@ pub(crate) struct Reporter {
     lease: Option<LeaseKeeper>,
     /// The last report in the store, and when it was written.
     written: Option<(NodeReport, Instant)>,
+    /// As of the last time when the maps were up to date.
+    drains: BTreeMap<ClusterName, AppliedDrains>,
     /// Whether the last write failed. Only the first failure is logged.
     is_failing: bool,
 }
@@ -64,6 +67,8 @@ pub(crate) struct ReportSources {
     /// Packets that audit mode forwarded although policies deny them. `None` without audit mode.
     pub(crate) audited: Option<watch::Receiver<u64>>,
     pub(crate) maps: MapPressure,
+    pub(crate) aborted_connections: watch::Receiver<u64>,
+    pub(crate) drained_connections: watch::Receiver<Option<DrainedConnections>>,
     /// The networks of the uplinks.
     pub(crate) subnets: Vec<IpPrefix>,
     /// Request to renew the agent's certificate. `None` if the report is not used for that.
@@ -81,8 +86,17 @@ impl Reporter {
     ) -> (Self, watch::Receiver<Option<NodeReport>>) {
         let (latest, reports) = watch::channel(None);
         let key = NodeReport::key(&node).to_string();
-        let reporter =
-            Self { client, cluster, key, sources, latest, lease: None, written: None, is_failing: false };
+        let reporter = Self {
+            client,
+            cluster,
+            key,
+            sources,
+            latest,
+            lease: None,
+            written: None,
+            drains: BTreeMap::new(),
+            is_failing: false,
+        };
         (reporter, reports)
     }
 
@@ -112,11 +126,15 @@ impl Reporter {
     }
 
     async fn report(&mut self) {
-        let queries = join(self.sources.view.datapath_stats(), self.sources.faults.list());
-        let (mut stats, faults) = match timeout(QUERY_TIMEOUT, queries).await {
-            Ok((Ok(stats), Ok(faults))) => (stats, faults),
-            Ok((Err(QueryError::Stopping), _) | (_, Err(_))) => return,
-            Ok((Err(error), _)) => return self.withdraw(&chain(&error)),
+        let queries = join3(
+            self.sources.view.datapath_stats(),
+            self.sources.faults.list(),
+            self.sources.view.applied_drains(),
+        );
+        let (mut stats, faults, drains) = match timeout(QUERY_TIMEOUT, queries).await {
+            Ok((Ok(stats), Ok(faults), Ok(drains))) => (stats, faults, drains),
+            Ok((Err(QueryError::Stopping), ..) | (_, Err(_), _) | (.., Err(_))) => return,
+            Ok((Err(error), ..)) => return self.withdraw(&chain(&error)),
             Err(_) => return self.withdraw("the reconciler does not respond"),
         };
         let unwritten = match self.sources.maps.update(&mut stats.maps).await {
@@ -124,10 +142,15 @@ impl Reporter {
             Err(error) => return self.withdraw(&chain(&error)),
         };
         let faults = faults.into_iter().filter_map(|active| Some(active.fault?.id)).collect();
-        let mut report = NodeReport { unwritten, faults, ..self.sources.report(stats) };
+        if let Some(drains) = drains {
+            self.drains = drains;
+        }
+        let mut report =
+            NodeReport { unwritten, faults, drains: self.drains.clone(), ..self.sources.report(stats) };
         self.latest.send_replace(Some(report.clone()));
         let nodes = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
         report.limit_paths();
+        report.limit_services();
         if let Some((written, at)) = &self.written
             && !is_due(written, &report, at.elapsed(), nodes)
         {
@@ -176,12 +199,15 @@ impl ReportSources {
     fn report(&mut self, DatapathStats { drops, maps }: DatapathStats) -> NodeReport {
         let status = self.view.status();
         let mut paths: BTreeMap<ClusterName, BTreeMap<ObjectName, PathReport>> = BTreeMap::new();
-        for (node, path) in &self.health.borrow().paths {
+        let health = self.health.borrow();
+        for (node, path) in &health.paths {
             let round_trip = path.round_trip.unwrap_or_default().as_micros();
             let report = PathReport {
                 reachable: path.reachable,
                 round_trip_micros: u32::try_from(round_trip).unwrap_or(u32::MAX),
                 mtu: path.mtu.unwrap_or_default().into(),
+                loss_percent: path.loss_percent,
+                fault: health.quality.fault(node).filter(|_| path.reachable),
             };
             paths.entry(node.cluster.clone()).or_default().insert(node.node.clone(), report);
         }
@@ -199,6 +225,11 @@ impl ReportSources {
             unwritten: BTreeMap::new(),
             problems: status.problems.to_vec(),
             failovers: BTreeMap::clone(&status.failovers),
+            has_own_path_fault: health.quality.is_own_fault,
+            services: self.view.service_health().reports.clone(),
+            drains: BTreeMap::new(),
+            drained_connections: self.drained_connections.borrow().clone(),
+            aborted_connections: *self.aborted_connections.borrow(),
             faults: Vec::new(),
             policy_audit_mode: self.audited.is_some(),
             audited: self.audited.as_ref().map_or(0, |audited| *audited.borrow()),
@@ -234,6 +265,13 @@ fn state(report: &NodeReport) -> NodeReport {
     state.audited = state.audited.min(1);
     for path in state.paths.values_mut().flat_map(BTreeMap::values_mut) {
         path.round_trip_micros = path.round_trip_micros.min(1);
+        path.loss_percent = 0;
+    }
+    state.services.retain(|_, service| service.is_suffering());
+    for service in state.services.values_mut() {
+        service.errors = ConnectErrors { failed: service.errors.failed.min(1), ..ConnectErrors::default() };
+        service.accepted.clear();
+        service.open.clear();
     }
     state.omitted_paths.values_mut().for_each(|omitted| omitted.longest_round_trip_micros = 0);
     for drop in &mut state.drops {
@@ -275,7 +313,7 @@ mod tests {
     use super::*;
 
     fn report(nodes: usize) -> NodeReport {
-        let path = PathReport { reachable: true, round_trip_micros: 200, mtu: 0 };
+        let path = PathReport { reachable: true, round_trip_micros: 200, ..PathReport::default() };
         let node = |number| (ObjectName::new(&format!("node-{number}")).unwrap(), path);
         let drop = DropCount { reason: 133, packets: 5, bytes: 500, ..DropCount::default() };
         NodeReport {

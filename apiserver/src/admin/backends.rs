@@ -205,7 +205,11 @@ mod tests {
         let peer = ClusterName::new("b").unwrap();
         let node = |number| ObjectName::new(&format!("node-{number}")).unwrap();
         for replying in [0, 1] {
-            let path = |number| PathReport { reachable: number < replying, round_trip_micros: 1, mtu: 0 };
+            let path = |number| PathReport {
+                reachable: number < replying,
+                round_trip_micros: 1,
+                ..PathReport::default()
+            };
             let paths = (0..100).map(|number| (node(number), path(number))).collect();
             let mut report = NodeReport { paths: [(peer.clone(), paths)].into(), ..NodeReport::default() };
             report.limit_paths();

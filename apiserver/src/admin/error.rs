@@ -89,6 +89,8 @@ pub enum AdminError {
     Isolated { fault: String },
     #[error("the store has no leader at the moment; try again")]
     NoLeader,
+    #[error("only the cluster of a backend can close its connections; drain it for all clusters")]
+    ClosePeer,
     #[error("others change {key} all the time; try again")]
     Contended { key: String },
     /// Another client changed the record during the call.
@@ -124,6 +126,7 @@ impl AdminError {
             | Self::Deadline { .. }
             | Self::ServiceName { .. }
             | Self::Cidr(_)
+            | Self::ClosePeer
             | Self::PeerNode
             | Self::Duration
             | Self::InviteValidity

@@ -1,13 +1,13 @@
 //! Faults for drills, `landbridge.faults.v1`: the agents of all nodes inject them.
 //!
-//! There is no record of a fault. Each call goes to all agents, and a caller extends the lease by repeating it. So a fault
+//! There is no record of a running fault. Each call goes to all agents, and a caller extends the lease by repeating it. So a fault
 //! ends in time if the caller, this apiserver or an agent stops, and new nodes get it with the next call.
 
 mod store_leader;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::{BoxFuture, join_all};
 use landbridge_api::faults::fault::Target;
@@ -18,8 +18,9 @@ use landbridge_api::faults::{
     RemoveRequest, RemoveResponse,
 };
 use landbridge_kvstore_schema::{
-    ClusterName, Keyspace, Kind, LocalService, NamespacedName, ObjectName, RecordName,
+    ClusterName, Keyspace, Kind, LocalService, NamespacedName, ObjectName, RecordName, stopped_fault_key,
 };
+use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use tracing::debug;
@@ -28,6 +29,10 @@ use super::AdminContext;
 use super::error::AdminError;
 use crate::objects::addresses::comma_separated;
 
+const STORE_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a stopped fault cannot be injected again.
+const STOP_TTL: Duration = Duration::from_mins(2);
+
 pub(super) struct FaultService(pub(super) Arc<AdminContext>);
 
 #[tonic::async_trait]
@@ -35,6 +40,12 @@ impl Faults for FaultService {
     async fn inject(&self, request: Request<InjectRequest>) -> Result<Response<InjectResponse>, Status> {
         let request = request.into_inner();
         let fault = request.checked().map_err(Status::invalid_argument)?;
+        // The fault may be that the store does not respond.
+        let stopped =
+            timeout(STORE_TIMEOUT, self.0.store.get(&stopped_fault_key(&fault.id).to_string())).await;
+        if matches!(stopped, Ok(Ok(Some(_)))) {
+            return Err(Status::aborted("somebody has stopped the drill"));
+        }
         let Some(Target::Remote(target)) = &fault.target else {
             let lease = (!request.dry_run).then_some(request.lease_millis);
             self.0.isolate_store_leader(&fault.id, lease, SystemTime::now()).await?;
@@ -56,6 +67,14 @@ impl Faults for FaultService {
 
     async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<RemoveResponse>, Status> {
         let request = request.into_inner();
+        if request.stop {
+            let name =
+                ObjectName::new(&request.id).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            // Nothing renews the lease.
+            let lease = self.0.store.keep_lease(STOP_TTL).await.map_err(AdminError::from)?;
+            let key = stopped_fault_key(name.as_str()).to_string();
+            self.0.store.put(&key, Vec::new(), Some(lease.id())).await.map_err(AdminError::from)?;
+        }
         if self.0.end_isolation(&request.id, SystemTime::now()).await? {
             return Ok(Response::new(RemoveResponse { removed: true }));
         }

@@ -8,9 +8,12 @@
 //! `response` is pure. `problems` derives the list of problems from the snapshot.
 
 pub(super) mod collect;
+mod drain_effects;
 mod failovers;
+mod links;
 mod problems;
 mod replicas;
+mod service_health;
 pub(super) mod traffic;
 
 use std::collections::BTreeMap;
@@ -63,7 +66,8 @@ pub(super) struct PeerSnapshot {
 
 /// Builds the response from a snapshot.
 pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusResponse {
-    let problems = problems::problems(snapshot);
+    let drains = traffic::drain_statuses(snapshot);
+    let problems = problems::problems(snapshot, &drains);
     GetStatusResponse {
         cluster: snapshot.cluster.to_string(),
         id: snapshot.id.get().into(),
@@ -87,9 +91,12 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
         problem_codes: problems.codes,
         replicas: snapshot.replicas.clone(),
         certificates: certificates(snapshot),
-        drains: traffic::drain_statuses(&snapshot.traffic, snapshot.now_seconds * 1000),
+        drains,
         weights: traffic::weight_statuses(&snapshot.traffic, snapshot.now_seconds * 1000),
         failovers: failovers::failovers(&snapshot.reports),
+        links: links::links(&snapshot.reports),
+        service_health: service_health::service_health(&snapshot.reports),
+        warnings: service_health::unknown_clusters(snapshot),
     }
 }
 
@@ -121,6 +128,7 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         pod_cidr: node.pod_cidrs().next().map(|cidr| cidr.to_string()).unwrap_or_default(),
         reporting: is_reporting,
         endpoints: report.endpoints,
+        aborted_connections: report.aborted_connections,
         applied_revision: report.applied_revision,
         paths,
         omitted_paths,
@@ -136,6 +144,8 @@ fn paths(report: &NodeReport) -> Vec<Path> {
             node: node.to_string(),
             reachable: path.reachable,
             round_trip_micros: path.round_trip_micros,
+            loss_percent: path.loss_percent.into(),
+            fault: path.fault.map(|fault| fault.name().to_owned()).unwrap_or_default(),
         })
     });
     paths.collect()
@@ -230,6 +240,7 @@ fn service_status(snapshot: &StatusSnapshot, name: &NamespacedName, service: &Lo
         external_addresses: service.external.addresses.iter().map(ToString::to_string).collect(),
         shared: service.global && service.shared,
         only_node: only_node(own).map(ToString::to_string).unwrap_or_default(),
+        order: service.balance.failover.order.iter().map(ToString::to_string).collect(),
         on_drained_nodes: drained.map(by_name).collect(),
         own_backends: count(count_backends(service.all_backends().map(|(address, _)| address))),
     }

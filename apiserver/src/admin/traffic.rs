@@ -6,9 +6,14 @@
 //! SetWeights ───────┘
 //! ```
 //!
+//! A drain begins only if no cluster needs the part ([`guard`]), and counts as complete when all nodes have confirmed it
+//! ([`client_views`]).
+//!
 //! A cluster decides about its own backends and its own clients. So no cluster can take another one out of service, and one
 //! that is down can still be avoided by the others.
 
+mod client_views;
+mod guard;
 mod last_backends;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,12 +21,15 @@ use std::time::SystemTime;
 
 use landbridge_api::admin::{DrainRequest, DrainResponse, SetWeightsRequest, SetWeightsResponse};
 use landbridge_kvstore_schema::{
-    ClientTraffic, ClusterName, Drains, LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalService,
-    NamespacedName, ObjectName, Ramp,
+    ClientTraffic, ClusterName, DrainNote, Drains, LandbridgeKey, LandbridgeRecord, LoadBalancing,
+    LocalService, NamespacedName, ObjectName, Ramp,
 };
 use tracing::info;
 
-use self::last_backends::{Part, ServiceState, last_backends};
+pub(super) use self::client_views::confirmations;
+pub use self::client_views::publish_client_views;
+use self::guard::Guard;
+use self::last_backends::{Part, ServiceState, failing_backends};
 use super::AdminContext;
 use super::error::AdminError;
 use super::status::collect::{reports, services};
@@ -47,32 +55,35 @@ impl AdminContext {
             node: self.parse_node(request, peer.is_some())?,
             service: (!request.service.is_empty()).then(|| parse_service(&request.service)).transpose()?,
         };
-        let last = if request.undrain { Vec::new() } else { self.last_backends(&part).await? };
-        let last_backends: Vec<_> = last.iter().map(ToString::to_string).collect();
-        if !last.is_empty() && !request.force {
-            return Ok(DrainResponse { last_backends, ..DrainResponse::default() });
-        }
+        let note = note(request, now, duration, peer.is_some())?;
+        let guard =
+            if request.undrain { Guard::default() } else { self.guard(&part, request.dry_run).await? };
+        let last: BTreeSet<_> = guard.needed_by.iter().map(|(service, _)| service.clone()).collect();
+        let last: Vec<_> = last.into_iter().collect();
+        let is_refused = !last.is_empty() && !request.force;
         let target = if request.undrain { Ramp::ALL } else { 0 };
         let change = |drains: &mut Drains| {
-            part.force(drains, &last);
-            part.shift(drains, target, now, duration)
-        };
-        let (ramp, is_changed, drains) = match &peer {
-            None => {
-                let (ramp, is_changed, drains) = self.update(&Drains::key(), request.dry_run, change).await?;
-                (ramp, is_changed, drains)
+            if !request.undrain {
+                drains.proposals.remove(&part.key());
             }
-            Some(peer) => {
-                let change = |traffic: &mut ClientTraffic| {
-                    let ramp = change(traffic.peers.entry(peer.clone()).or_default());
-                    traffic.peers.retain(|_, drains| !drains.is_empty());
-                    ramp
-                };
-                let (ramp, is_changed, mut traffic) =
-                    self.update(&ClientTraffic::key(), request.dry_run, change).await?;
-                (ramp, is_changed, traffic.peers.remove(peer).unwrap_or_default())
+            let mut changed = drains.clone();
+            part.force(&mut changed, &last);
+            let ramp = part.shift(&mut changed, target, now, duration);
+            let is_changed = changed != *drains;
+            if !is_refused && !request.dry_run {
+                drains.clone_from(&changed);
+                if !request.undrain {
+                    amend(drains.notes.entry(part.key()).or_insert_with(|| note.clone()), &note);
+                }
             }
+            (ramp, is_changed, changed)
         };
+        let (ramp, is_changed, drains) = self.change_drains(&part.cluster, now, change).await?;
+        let checked =
+            DrainResponse { last_backends: last.iter().map(ToString::to_string).collect(), ..guard.into() };
+        if is_refused {
+            return Ok(checked);
+        }
         if is_changed && !request.dry_run {
             info!(%part, undrain = request.undrain, duration_ms = duration, "traffic is shifted by an operator");
         }
@@ -85,7 +96,28 @@ impl AdminContext {
             }
             remaining.retain(|drain| drain.target < Ramp::ALL);
         }
-        Ok(DrainResponse { last_backends, changed: is_changed, complete_millis: ramp.end, remaining })
+        Ok(DrainResponse { changed: is_changed, complete_millis: ramp.end, remaining, ..checked })
+    }
+
+    /// Changes the drains of this cluster, or what it has decided about those of a peer.
+    async fn change_drains<T>(
+        &self,
+        cluster: &ClusterName,
+        now: i64,
+        change: impl Fn(&mut Drains) -> T,
+    ) -> Result<T, AdminError> {
+        if cluster == self.config.cluster() {
+            return Ok(self
+                .update(&Drains::key(), false, |drains: &mut Drains| drains.change(now, &change))
+                .await?
+                .0);
+        }
+        let change = |traffic: &mut ClientTraffic| {
+            let result = traffic.peers.entry(cluster.clone()).or_default().change(now, &change);
+            traffic.peers.retain(|_, drains| !drains.is_empty());
+            result
+        };
+        Ok(self.update(&ClientTraffic::key(), false, change).await?.0)
     }
 
     /// Sets the weights of a service for the clients of this cluster.
@@ -203,16 +235,6 @@ impl AdminContext {
         Err(AdminError::Contended { key })
     }
 
-    async fn last_backends(&self, part: &Part) -> Result<Vec<NamespacedName>, AdminError> {
-        let state = self.service_state().await?;
-        if let Some(name) = &part.service
-            && !state.services.get(name).is_some_and(|service| service.global)
-        {
-            return Err(AdminError::NoService { name: name.clone(), cluster: self.config.cluster().clone() });
-        }
-        Ok(last_backends(&state, part))
-    }
-
     async fn service_state(&self) -> Result<ServiceState, AdminError> {
         let peers = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
         // Unreadable records are in the status.
@@ -221,7 +243,7 @@ impl AdminContext {
         let reports = reports(&self.store, &mut problems).await?;
         let traffic = self.traffic().await?;
         let backends = self.backends(&peers.records, &services, &reports, &traffic).await?;
-        Ok(ServiceState { services, backends, traffic })
+        Ok(ServiceState { services, backends, traffic, failing: failing_backends(&reports) })
     }
 
     /// Parses the name of a connected cluster.
@@ -252,6 +274,29 @@ impl AdminContext {
     }
 }
 
+/// Returns the note for a drain that begins now, and takes `duration` milliseconds.
+fn note(request: &DrainRequest, now: i64, duration: i64, is_of_peer: bool) -> Result<DrainNote, AdminError> {
+    const MAX_CHARS: usize = 200;
+    if is_of_peer && request.close_after_millis.is_some() {
+        return Err(AdminError::ClosePeer);
+    }
+    let start =
+        request.close_after_millis.map(self::duration).transpose()?.map(|after| now + duration + after);
+    let over = self::duration(request.close_over_millis)?;
+    let [author, reason] =
+        [&request.author, &request.reason].map(|text| text.chars().take(MAX_CHARS).collect());
+    let close = start.map(|start| Ramp { start, end: start + over, from: Ramp::ALL, to: 0 });
+    Ok(DrainNote { author, reason, since: now, complete_in: 0, close })
+}
+
+/// Adds what a repeated command says to the note of a drain. Its age stays.
+fn amend(note: &mut DrainNote, new: &DrainNote) {
+    if !new.reason.is_empty() {
+        (note.author, note.reason) = (new.author.clone(), new.reason.clone());
+    }
+    note.close = new.close.or(note.close);
+}
+
 pub(super) fn parse_service(name: &str) -> Result<NamespacedName, AdminError> {
     name.parse().map_err(|_| AdminError::ServiceName { name: name.to_owned() })
 }
@@ -261,7 +306,7 @@ fn duration(millis: u64) -> Result<i64, AdminError> {
     valid.ok_or(AdminError::Duration)
 }
 
-pub(super) fn unix_millis(now: SystemTime) -> i64 {
+pub(crate) fn unix_millis(now: SystemTime) -> i64 {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
     i64::try_from(now).unwrap_or(i64::MAX)
 }

@@ -18,6 +18,18 @@ pub(crate) const ORDER: &str = "landbridge.io/order";
 pub(crate) const MIN_HEALTHY: &str = "landbridge.io/min-healthy";
 /// Service: how long a new backend gets fewer connections, such as `30s`.
 pub(crate) const SLOW_START: &str = "landbridge.io/slow-start";
+/// Service: how many backends a TCP connection tries if they refuse it or do not answer, `1` to `3`. Default: `3`.
+pub(crate) const CONNECT_TRIES: &str = "landbridge.io/connect-tries";
+/// Service: after how many failures a backend is ejected for a client. `0` ejects none. Default: `5`.
+pub(crate) const EJECT_AFTER: &str = "landbridge.io/eject-after";
+/// Service: how long the first ejection of a backend takes. The second takes twice as long, and so on. Default: `10s`.
+pub(crate) const EJECTION_TIME: &str = "landbridge.io/ejection-time";
+/// Service: the largest share of its backends that is ejected for a client. Default: `50%`.
+pub(crate) const MAX_EJECTED: &str = "landbridge.io/max-ejected";
+/// Service: the limit of open TCP connections from one node to one backend. Default: `0`, no limit.
+pub(crate) const MAX_CONNECTIONS: &str = "landbridge.io/max-connections";
+/// Service: `clusterctl status` shows a problem if a larger share of tries is refused or unanswered. Default: `5%`.
+pub(crate) const MAX_ERRORS: &str = "landbridge.io/max-errors";
 /// Service: the addresses that it wants from the load balancer pool, separated by commas.
 pub(crate) const REQUESTED_ADDRESSES: [&str; 5] = [
     "lbipam.cilium.io/ips",

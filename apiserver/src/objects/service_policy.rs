@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kube::core::{Selector, SelectorExt as _};
-use landbridge_kvstore_schema::{ClusterName, Failover, LoadBalancing, NamespacedName, ObjectName};
+use landbridge_kvstore_schema::{
+    ClusterName, Failover, LoadBalancing, NamespacedName, ObjectName, PassiveHealth,
+};
 
 use super::Service;
 pub use crd::{GlobalServicePolicy, GlobalServicePolicyStatus, PolicyCondition};
@@ -49,6 +51,12 @@ pub struct FailoverSettings {
     pub order: Option<Vec<ClusterName>>,
     pub min_healthy_percent: Option<u8>,
     pub slow_start_seconds: Option<u32>,
+    pub connect_tries: Option<u8>,
+    pub eject_after: Option<u32>,
+    pub ejection_seconds: Option<u32>,
+    pub max_ejected_percent: Option<u8>,
+    pub max_connections: Option<u32>,
+    pub max_errors_percent: Option<u8>,
 }
 
 impl FailoverSettings {
@@ -60,10 +68,17 @@ impl FailoverSettings {
             }
         }
         set(&mut balance.weights, self.weights.as_ref());
-        let Failover { order, min_healthy_percent, slow_start_seconds } = &mut balance.failover;
+        let Failover { order, min_healthy_percent, slow_start_seconds, passive_health: health } =
+            &mut balance.failover;
         set(order, self.order.as_ref());
         set(min_healthy_percent, self.min_healthy_percent.as_ref());
         set(slow_start_seconds, self.slow_start_seconds.as_ref());
+        set(&mut health.connect_tries, self.connect_tries.as_ref());
+        set(&mut health.eject_after, self.eject_after.as_ref());
+        set(&mut health.ejection_seconds, self.ejection_seconds.as_ref());
+        set(&mut health.max_ejected_percent, self.max_ejected_percent.as_ref());
+        set(&mut health.max_connections, self.max_connections.as_ref());
+        set(&mut health.max_errors_percent, self.max_errors_percent.as_ref());
     }
 }
 
@@ -99,11 +114,30 @@ pub(super) fn percentage(text: &str) -> Result<u8, String> {
         .ok_or_else(|| format!("invalid value {text:?}, use a percentage from 0% to 100%"))
 }
 
+/// Reads a number of connections or failures.
+///
+/// # Errors
+/// A message with the invalid value.
+pub(super) fn count(text: &str) -> Result<u32, String> {
+    text.trim()
+        .parse()
+        .map_err(|_| format!("invalid value {text:?}, use a whole number from 0 to {}", u32::MAX))
+}
+
+/// Checks the number of backends that a connection tries.
+///
+/// # Errors
+/// A message with the invalid value.
+pub(super) fn tries(count: u32) -> Result<u8, String> {
+    let tries = u8::try_from(count).ok().filter(|tries| (1..=PassiveHealth::MAX_TRIES).contains(tries));
+    tries.ok_or_else(|| format!("invalid value {count}, use 1 to {}", PassiveHealth::MAX_TRIES))
+}
+
 /// Reads a duration such as `30s`.
 ///
 /// # Errors
 /// A message with the invalid value.
-pub(super) fn slow_start(text: &str) -> Result<u32, String> {
+pub(super) fn duration(text: &str) -> Result<u32, String> {
     let limit = Duration::from_secs(Failover::MAX_SLOW_START_SECONDS.into());
     let duration = humantime::parse_duration(text.trim()).ok().filter(|duration| *duration <= limit);
     let seconds = duration.filter(|duration| duration.subsec_nanos() == 0);

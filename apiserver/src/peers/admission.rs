@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
-    AddressType, ClusterName, ClusterService, Drains, Identity, IpIdentityPair, IpPrefix, Kind,
+    AddressType, ClientView, ClusterName, ClusterService, Drains, Identity, IpIdentityPair, IpPrefix, Kind,
     LandbridgeRecord, Node, NodeAddress, Origin, RecordError, RecordName, Rejection, WantedLabels,
 };
 
@@ -96,6 +96,12 @@ pub fn admit_drains(value: &[u8]) -> Result<Vec<u8>, RecordError> {
         return Err(RecordError { key, rejection });
     }
     Ok(Drains::decode(&key, value)?.encode())
+}
+
+/// Returns what a peer says about the drains of this cluster, unless that is malformed or too large.
+pub(super) fn admit_client_view(value: &[u8]) -> Option<ClientView> {
+    let view = ClientView::decode("", value.get(..MAX_DRAINS_BYTES).unwrap_or(value)).ok()?;
+    (view.behind.len() <= ClientView::MAX_NODES).then_some(view)
 }
 
 /// Returns the labels that a peer asks for, without those beyond the limits.

@@ -3,6 +3,7 @@
 //! ```text
 //! peer's store: landbridge/shared/drains        ──► admission ──► landbridge/local/peer-drains/<peer>
 //!               landbridge/shared/wanted-labels ──► admission ──► landbridge/local/peer-wanted-labels/<peer>
+//!               landbridge/shared/clients/<this> ─► admission ──► PeerState
 //! ```
 //!
 //! While the peer's store does not respond, the copy stays as it is.
@@ -16,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::admission::{admit_drains, admit_wanted_labels};
+use super::admission::{admit_client_view, admit_drains, admit_wanted_labels};
 use super::shared_view::{SharedValue, SharedView};
 use super::state::PeerState;
 
@@ -39,7 +40,23 @@ pub(super) struct RecordCopier {
 impl RecordCopier {
     /// Runs until the future is dropped.
     pub(super) async fn run(self) {
-        tokio::join!(self.follow(Record::Drains), self.follow(Record::WantedLabels));
+        tokio::join!(self.follow(Record::Drains), self.follow(Record::WantedLabels), self.follow_clients());
+    }
+
+    /// Keeps the peer's view of this cluster's drains in the state. An invalid one counts as missing, so it confirms nothing.
+    async fn follow_clients(&self) {
+        let (mut shared, mut last) = (self.shared.clone(), None);
+        loop {
+            let published = shared.borrow_and_update().as_ref().and_then(|shared| shared.clients.clone());
+            if !is_same(last.as_ref(), published.as_ref()) {
+                let admitted = published.as_deref().and_then(admit_client_view).map(Arc::new);
+                self.state.send_modify(|state| state.clients = admitted);
+                last = published;
+            }
+            if shared.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     async fn follow(&self, kind: Record) {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
-    Area, ClusterName, Drains, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,
+    Area, ClientView, ClusterName, Drains, StoreEndpoints, WantedLabels, certificate_request_key,
+    signed_certificate_key,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -14,7 +15,7 @@ use tracing::warn;
 use super::pace::Pace;
 use super::state::PeerState;
 
-/// A peer has up to three keys for each of its own peers, and a mesh has at most 511 clusters.
+/// A peer has up to four keys for each of its own peers, and a mesh has at most 511 clusters.
 const MAX_KEYS: usize = 4_000;
 /// Longer values are cut off, which makes them invalid. A store accepts less.
 const MAX_VALUE_BYTES: usize = 2 << 20;
@@ -37,6 +38,8 @@ pub(super) struct SharedRecords {
     pub is_current: bool,
     pub drains: SharedValue,
     pub wanted_labels: SharedValue,
+    /// About the drains of this cluster.
+    pub clients: SharedValue,
     pub store_endpoints: SharedValue,
     /// For the store of this cluster.
     pub certificate_request: SharedValue,
@@ -107,7 +110,7 @@ fn next_pause(last: Duration, watched_for: Duration) -> Duration {
 /// Applies the events of one feed to the view.
 struct Reader<'a> {
     /// In the order of the fields of [`SharedRecords`].
-    keys: [String; 5],
+    keys: [String; 6],
     /// The first list, until it is complete.
     listed: Option<SharedRecords>,
     view: &'a watch::Sender<Option<SharedRecords>>,
@@ -118,6 +121,7 @@ impl<'a> Reader<'a> {
         let keys = [
             Drains::key(),
             WantedLabels::key(),
+            ClientView::key(cluster),
             StoreEndpoints::key(),
             certificate_request_key(cluster),
             signed_certificate_key(cluster),
@@ -150,12 +154,14 @@ impl<'a> Reader<'a> {
             let SharedRecords {
                 drains,
                 wanted_labels,
+                clients,
                 store_endpoints,
                 certificate_request,
                 signed_certificate,
                 ..
             } = records;
-            *[drains, wanted_labels, store_endpoints, certificate_request, signed_certificate][index] = value;
+            *[drains, wanted_labels, clients, store_endpoints, certificate_request, signed_certificate]
+                [index] = value;
         };
         match &mut self.listed {
             Some(records) => set(records),

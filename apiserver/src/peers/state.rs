@@ -1,6 +1,9 @@
 //! State of the connection to a peer, as `status` and the metrics show it.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use landbridge_kvstore_schema::ClientView;
 
 use super::mirror::Counts;
 
@@ -22,6 +25,8 @@ pub struct PeerState {
     pub counts: Counts,
     /// Why the record of what the peer drains is refused.
     pub refused_drains: Option<String>,
+    /// What the drains of this cluster mean for the peer, as last seen.
+    pub clients: Option<Arc<ClientView>>,
     /// Whether the peer has more keys below `landbridge/shared/` than this cluster reads.
     pub shares_too_much: bool,
 }
@@ -58,6 +63,7 @@ impl PeerState {
             round_trip: None,
             counts: Counts::default(),
             refused_drains: None,
+            clients: None,
             shares_too_much: false,
         }
     }

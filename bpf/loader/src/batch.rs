@@ -8,6 +8,7 @@ use aya::Pod;
 use crate::syscall::{Attributes, bpf, pair};
 
 const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
+const BPF_MAP_LOOKUP_AND_DELETE_BATCH: libc::c_long = 25;
 const BPF_MAP_UPDATE_BATCH: libc::c_long = 26;
 const BPF_MAP_DELETE_BATCH: libc::c_long = 27;
 
@@ -27,6 +28,22 @@ pub(crate) struct PartialBatch {
 /// time.
 pub(crate) fn read<K: Pod + Default, V: Pod + Default>(
     map: BorrowedFd<'_>,
+    visit: impl FnMut(K, V),
+) -> io::Result<()> {
+    each(BPF_MAP_LOOKUP_BATCH, map, visit)
+}
+
+/// Like [`read`] for a hash, and deletes the entries.
+pub(crate) fn drain<K: Pod + Default, V: Pod + Default>(
+    map: BorrowedFd<'_>,
+    visit: impl FnMut(K, V),
+) -> io::Result<()> {
+    each(BPF_MAP_LOOKUP_AND_DELETE_BATCH, map, visit)
+}
+
+fn each<K: Pod + Default, V: Pod + Default>(
+    command: libc::c_long,
+    map: BorrowedFd<'_>,
     mut visit: impl FnMut(K, V),
 ) -> io::Result<()> {
     let (mut keys, mut values) = (vec![K::default(); BATCH_LEN], vec![V::default(); BATCH_LEN]);
@@ -43,7 +60,7 @@ pub(crate) fn read<K: Pod + Default, V: Pod + Default>(
         attributes[2] = keys.as_mut_ptr() as u64;
         attributes[3] = values.as_mut_ptr() as u64;
         attributes[4] = pair(count, map.as_raw_fd())?;
-        let outcome = bpf(BPF_MAP_LOOKUP_BATCH, &mut attributes);
+        let outcome = bpf(command, &mut attributes);
         let is_last = match outcome.map_err(|error| (error.raw_os_error(), error)) {
             Ok(_) => false,
             Err((Some(libc::ENOENT), _)) => true,

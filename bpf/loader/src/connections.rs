@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 
-use aya::maps::Map;
+use aya::Ebpf;
 use landbridge_bpf_maps::{
     CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey,
 };
@@ -12,7 +12,7 @@ use landbridge_bpf_verdict::connection_table::{
     unpack_state,
 };
 
-use crate::error::MapError;
+use crate::error::{DatapathError, MapError};
 use crate::map_sizes::{MapSizes, SLOTS_PER_CONNECTION_GROUP};
 use crate::map_specs::{CONNECTION_STATES, CONNECTIONS};
 use crate::map_usage::now;
@@ -29,7 +29,9 @@ pub(crate) struct Connections {
 
 impl Connections {
     /// Maps both arrays into memory. In new maps, it also creates the secret key.
-    pub(crate) fn new(states: &Map, connections: &Map, sizes: &MapSizes) -> Result<Self, MapError> {
+    pub(crate) fn of(object: &Ebpf, sizes: &MapSizes) -> Result<Self, DatapathError> {
+        let map = |name| object.map(name).ok_or(DatapathError::Missing(name));
+        let (states, connections) = (map(CONNECTION_STATES)?, map(CONNECTIONS)?);
         let groups = sizes.connection_groups();
         let table = Self {
             groups: MmapArray::new(CONNECTION_STATES, groups + 1, states)?,

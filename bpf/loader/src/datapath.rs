@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use aya::{Ebpf, EbpfLoader};
 use landbridge_bpf_maps::{MAX_UPLINKS, NodeConfig};
 
+use crate::backend_health::BackendHealth;
 use crate::datapath_maps::DatapathMaps;
 use crate::error::{DatapathError, MapError};
 use crate::events::Events;
@@ -17,7 +18,7 @@ use crate::hooks::{
 use crate::kernel_features::{Feature, Kernel};
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{self, SOCKET_SERVICE};
-use crate::map_usage::MapUsage;
+use crate::map_usage::{MapUsage, ticks_per_second};
 use crate::object::Build;
 use crate::sockets::{ConnectedSockets, SocketMap, namespace_cookie};
 use crate::tail_calls;
@@ -51,7 +52,7 @@ pub struct DatapathOptions {
     ///
     /// Without any, masquerading and direct routing are off, whatever `config` says.
     pub uplink_interfaces: Vec<String>,
-    /// Constants of the programs. The datapath sets the indexes of the interfaces and the cookie of the network
+    /// Constants of the programs. The datapath sets the indexes of the interfaces, `HZ`, and the cookie of the network
     /// namespace.
     pub config: NodeConfig,
     pub sizes: MapSizes,
@@ -71,6 +72,7 @@ pub struct Datapath {
     events: Option<Events>,
     sockets: Option<ConnectedSockets>,
     usage: Option<MapUsage>,
+    backend_health: Option<BackendHealth>,
     kernel: Kernel,
     attachment: Attachment,
     options: DatapathOptions,
@@ -86,6 +88,47 @@ pub struct Datapath {
     socket_map: SocketMap,
     /// Set from the copy of the entries until all new programs are attached.
     growth: Option<Growth>,
+}
+
+/// The first step of a growth, see [`Datapath::plan_growth`].
+#[derive(Debug)]
+pub struct PlannedGrowth {
+    build: Build,
+    config: NodeConfig,
+    sizes: MapSizes,
+    /// Directory with the maps.
+    directory: PathBuf,
+    names: Vec<&'static str>,
+    has_faults: bool,
+}
+
+/// Empty larger maps, and programs that use them, for [`Datapath::complete_growth`].
+#[derive(Debug)]
+pub struct LargerMaps {
+    object: Ebpf,
+    planned: PlannedGrowth,
+}
+
+impl PlannedGrowth {
+    /// Creates the maps and loads all programs again. That can take seconds, in which another thread may change the present maps.
+    ///
+    /// # Errors
+    /// [`DatapathError`], for example for lack of memory.
+    pub fn prepare(self) -> Result<LargerMaps, DatapathError> {
+        let Self { directory, names, .. } = &self;
+        growth::remove_unfinished(directory)?;
+        let pin = |name| {
+            if names.contains(&name) { growth::next_pin(directory, name) } else { directory.join(name) }
+        };
+        let pins = map_specs::all(&self.sizes).map(|(name, _)| (name, pin(name)));
+        let pins: Vec<_> = pins.iter().map(|(name, path)| (*name, path.as_path())).collect();
+        let mut object = load(self.build, &pins, self.config, &self.sizes)?;
+        hooks::load_programs(&mut object)?;
+        if self.has_faults {
+            hooks::load_faults(&mut object)?;
+        }
+        Ok(LargerMaps { object, planned: self })
+    }
 }
 
 /// Larger maps that are filled.
@@ -139,6 +182,7 @@ impl Datapath {
             flags: options.config.flags & !needs_uplink | kernel.node_flags(),
             overlay_interface: hooks::index_of(&options.overlay_interface)?,
             uplinks,
+            ticks_per_second: ticks_per_second(),
             netns_cookie: namespace_cookie().map_err(DatapathError::Namespace)?,
             ..options.config
         };
@@ -153,10 +197,11 @@ impl Datapath {
         let rejected_faults = hooks::load_faults(&mut object).err().map(|error| error.to_string());
         let usage = MapUsage::take(&mut object, &config, &options.sizes)?;
         let socket_map = usage.sockets.clone();
+        let backend_health = Some(BackendHealth::take(&mut object, &reserved)?);
         let maps = DatapathMaps::take(&mut object, &reserved)?
             .ok_or_else(|| DatapathError::DamagedServices(options.pins.clone()))?;
         let events = Some(Events::take(&mut object)?);
-        let sockets = Some(ConnectedSockets::take(&mut object, socket_map.clone())?);
+        let sockets = Some(ConnectedSockets::take(&mut object, &pins.join(MAPS), socket_map.clone())?);
         let options = options.clone();
         let mut datapath = Self {
             object,
@@ -165,6 +210,7 @@ impl Datapath {
             events,
             sockets,
             usage: Some(usage),
+            backend_health,
             kernel,
             attachment,
             options,
@@ -202,40 +248,48 @@ impl Datapath {
 
     /// Replaces the maps that are smaller than `needed` by larger ones with the same entries. Returns whether there were any.
     ///
-    /// It loads all programs again then. Packets and connections are not affected.
+    /// It takes all three steps, from [`Datapath::plan_growth`] on. Packets and connections are not affected.
     ///
     /// # Errors
     /// [`DatapathError`]. The call can be repeated.
     pub fn grow(&mut self, needed: &MapSizes) -> Result<bool, DatapathError> {
+        let Some(planned) = self.plan_growth(needed)? else { return Ok(false) };
+        self.complete_growth(planned.prepare()?).map(|()| true)
+    }
+
+    /// Plans larger maps for those that are smaller than `needed`; `None` if there are none. Only one growth may be under way.
+    ///
+    /// # Errors
+    /// [`DatapathError`] if an earlier growth has failed half way, and does so again.
+    pub fn plan_growth(&mut self, needed: &MapSizes) -> Result<Option<PlannedGrowth>, DatapathError> {
         self.finish_growth()?;
         let mut sizes = growth::next_sizes(self.reserved, *needed, self.options.sizes);
         if self.is_preparing() {
             // The programs of the older version write to it.
             sizes.sockets = self.reserved.sockets;
         }
-        if sizes == self.reserved {
-            return Ok(false);
-        }
-        let (directory, names) = (self.pins.join(MAPS), growth::changed(&self.reserved, &sizes));
-        growth::remove_unfinished(&directory)?;
-        let pins = map_specs::all(&sizes).map(|(name, _)| {
-            (
-                name,
-                if names.contains(&name) { growth::next_pin(&directory, name) } else { directory.join(name) },
-            )
-        });
-        let pins: Vec<_> = pins.iter().map(|(name, path)| (*name, path.as_path())).collect();
-        let mut object = load(self.build, &pins, self.config, &sizes)?;
-        hooks::load_programs(&mut object)?;
-        if self.rejected_faults.is_none() {
-            hooks::load_faults(&mut object)?;
-        }
+        Ok((sizes != self.reserved).then(|| PlannedGrowth {
+            build: self.build,
+            config: self.config,
+            sizes,
+            directory: self.pins.join(MAPS),
+            names: growth::changed(&self.reserved, &sizes),
+            has_faults: self.rejected_faults.is_none(),
+        }))
+    }
+
+    /// Copies the entries to the larger maps, and attaches their programs.
+    ///
+    /// # Errors
+    /// [`DatapathError`]. A new growth can be planned then.
+    pub fn complete_growth(&mut self, larger: LargerMaps) -> Result<(), DatapathError> {
+        let LargerMaps { mut object, planned: PlannedGrowth { sizes, directory, names, .. } } = larger;
         names.iter().try_for_each(|name| growth::fill(&directory, name))?;
         let socket_map = names.contains(&SOCKET_SERVICE).then(|| SocketMap::take(&mut object)).transpose()?;
         self.maps = DatapathMaps::take(&mut object, &sizes)?
             .ok_or_else(|| DatapathError::DamagedServices(self.options.pins.clone()))?;
         (self.object, self.reserved, self.growth) = (object, sizes, Some(Growth { names, socket_map }));
-        self.finish_growth().map(|()| true)
+        self.finish_growth()
     }
 
     /// Pins the larger maps under their names, and attaches their programs.
@@ -411,6 +465,11 @@ impl Datapath {
     /// Takes the reader of map usage, which another task may own. `None` after the first call.
     pub fn take_usage(&mut self) -> Option<MapUsage> {
         self.usage.take()
+    }
+
+    /// Takes the maps about the health of backends, which another task may own. `None` after the first call.
+    pub fn take_backend_health(&mut self) -> Option<BackendHealth> {
+        self.backend_health.take()
     }
 
     /// Number of instructions that the verifier processed for each program. Its limit is a million.

@@ -17,9 +17,8 @@ use crate::generation::Generation;
 use crate::ipcache::Ipcache;
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{
-    BACKENDS, CIDRS, CONNECTION_STATES, CONNECTIONS, ENDPOINTS, FAULT_TARGETS, FAULTS, FRAGMENTS, GENERATION,
-    IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODES, POLICY, ROUTERS, SERVICE_FLOWS,
-    SERVICES, SOURCES,
+    BACKENDS, CIDRS, ENDPOINTS, FAULT_TARGETS, FAULTS, FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE,
+    IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODES, POLICY, ROUTERS, SERVICE_FLOWS, SERVICES, SOURCES,
 };
 use crate::mmap_array::MmapArray;
 use crate::nodes::Nodes;
@@ -65,11 +64,7 @@ impl DatapathMaps {
             endpoints: KernelMap::new(ENDPOINTS, sizes.endpoints, take(object, ENDPOINTS)?)?,
             policy: KernelMap::new(POLICY, sizes.policy, take(object, POLICY)?)?,
             sources: KernelMap::new(SOURCES, sizes.sources, take(object, SOURCES)?)?,
-            connections: Connections::new(
-                &take(object, CONNECTION_STATES)?,
-                &take(object, CONNECTIONS)?,
-                sizes,
-            )?,
+            connections: Connections::of(object, sizes)?,
             fragments: KernelMap::new(FRAGMENTS, sizes.fragments, take(object, FRAGMENTS)?)?,
             service_flows: KernelMap::new(SERVICE_FLOWS, sizes.service_flows, take(object, SERVICE_FLOWS)?)?,
             masquerade: KernelMap::new(MASQUERADE, sizes.masquerade, take(object, MASQUERADE)?)?,

@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use aya::Pod;
 use aya::maps::MapData;
 use landbridge_bpf_maps::{
-    Backend, PolicyEntry, PolicyKey, ServiceEntry, ServiceKey, SlotGroup, SocketTranslation,
+    AffinityEntry, AffinityKey, Backend, PolicyEntry, PolicyKey, ServiceEntry, ServiceKey, SlotGroup,
+    SocketTranslation,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -39,7 +40,7 @@ fn growing(sizes: &mut MapSizes) -> [(&'static str, &mut u32, u32); 7] {
         (SERVICES, &mut sizes.services, 1 << 13),
         (BACKENDS, &mut sizes.backends, 1 << 15),
         (MAGLEV, &mut sizes.tables, 1 << 13),
-        (AFFINITY, &mut sizes.affinity, 1 << 8),
+        (AFFINITY, &mut sizes.affinity, 1 << 11),
         (SOCKET_SERVICE, &mut sizes.sockets, 1 << 14),
     ]
 }
@@ -102,7 +103,8 @@ pub(crate) fn fill(maps: &Path, name: &'static str) -> Result<(), MapError> {
         BACKENDS => copy::<u32, Backend>,
         MAGLEV => copy::<u32, SlotGroup>,
         SOCKET_SERVICE => copy::<u64, SocketTranslation>,
-        // `IPCACHE_REST` is filled with `IPCACHE`. `AFFINITY` grows before the first service uses it.
+        AFFINITY => copy::<AffinityKey, AffinityEntry>,
+        // `IPCACHE_REST` is filled with `IPCACHE`.
         _ => return Ok(()),
     };
     copy(name, &open(&old)?, &open(&new)?)

@@ -24,7 +24,7 @@ use crate::link::{self, replace_program};
 use crate::verifier::Rejection;
 
 /// Programs for the cgroup of the node.
-pub(crate) const SOCKET_PROGRAMS: [&str; 11] = [
+pub(crate) const SOCKET_PROGRAMS: [&str; 12] = [
     "bind4",
     "bind6",
     "connect4",
@@ -36,6 +36,7 @@ pub(crate) const SOCKET_PROGRAMS: [&str; 11] = [
     "getpeername4",
     "getpeername6",
     "sock_release",
+    "tcp_events",
 ];
 /// Programs for the tunnel interface.
 pub(crate) const OVERLAY_PROGRAMS: [InterfaceProgram; 2] =
@@ -84,6 +85,7 @@ fn load(object: &mut Ebpf, names: impl Iterator<Item = &'static str>) -> Result<
             Some(Program::SchedClassifier(program)) => program.load(),
             Some(Program::CgroupSockAddr(program)) => program.load(),
             Some(Program::CgroupSock(program)) => program.load(),
+            Some(Program::SockOps(program)) => program.load(),
             _ => return Err(DatapathError::Missing(name)),
         };
         outcome.map_err(|error| match error {
@@ -125,6 +127,10 @@ pub(crate) fn attach_cgroup(object: &mut Ebpf, links: &Path, cgroup: &Path) -> R
                 program.take_link(id).map_err(refused)?.try_into().map_err(unlinked)?
             }
             Program::CgroupSock(program) => {
+                let id = program.attach(&file, mode).map_err(refused)?;
+                program.take_link(id).map_err(refused)?.try_into().map_err(unlinked)?
+            }
+            Program::SockOps(program) => {
                 let id = program.attach(&file, mode).map_err(refused)?;
                 program.take_link(id).map_err(refused)?.try_into().map_err(unlinked)?
             }

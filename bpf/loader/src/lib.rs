@@ -34,6 +34,7 @@
 //! Interfaces are looked up in the network namespace of the calling thread: open the datapath in that of the
 //! node.
 
+mod backend_health;
 mod backend_positions;
 mod batch;
 mod clsact;
@@ -72,7 +73,8 @@ mod typed_map;
 mod upgrade;
 mod verifier;
 
-pub use datapath::{Datapath, DatapathOptions};
+pub use backend_health::BackendHealth;
+pub use datapath::{Datapath, DatapathOptions, LargerMaps, PlannedGrowth};
 pub use datapath_maps::DatapathMaps;
 pub use error::{DatapathError, MapError};
 pub use events::{DatapathEvent, Events, LostEvents, Subscription};
@@ -90,7 +92,7 @@ pub use pinned_ipcache::PinnedIpcache;
 #[cfg(feature = "trial")]
 pub use pinned_memory::pinned_memory;
 pub use services::Services;
-pub use sockets::{ConnectedSockets, namespace_cookie};
+pub use sockets::{ConnectedSockets, ConnectionEnds, namespace_cookie};
 #[cfg(feature = "trial")]
 pub use trial::{Trial, TrialAction, TrialPacket, TrialResult};
 pub use typed_map::TypedMap;

@@ -21,13 +21,14 @@ use aya::maps::{MapInfo, MapType};
 #[cfg(feature = "trial")]
 use landbridge_bpf_maps::LruMap;
 use landbridge_bpf_maps::{
-    Address, AffinityEntry, AffinityKey, Backend, BlockEntry, BlockKey, CONNECTED_LEN, CachedFlow, CidrKey,
-    ConnectedSocket, Connection, ConnectionGroup, Endpoint, EventBudget, EventControl, FAULT_TARGETS_LEN,
-    FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, HELD_FRAGMENTS_PER_HOOK,
-    HOLDING_HOOKS, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN,
-    MasqueradeEntry, MasqueradeKey, NodeEntry, Owner, PolicyEntry, PolicyKey, ServiceEntry, ServiceFlow,
-    ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TrafficCount, UNWRITTEN_LEN,
-    UdpPeerKey,
+    Address, AffinityEntry, AffinityKey, Allowance, BACKEND_KEYS_LEN, Backend, BackendKey, BlockEntry,
+    BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats, ConnectedSocket, Connection,
+    ConnectionGroup, Endpoint, EventBudget, EventControl, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget,
+    FragmentKey, FragmentPorts, GENERATION_LEN, HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS,
+    Handshake, HandshakeKey, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN,
+    METRICS_LEN, MasqueradeEntry, MasqueradeKey, NodeEntry, Owner, PolicyEntry, PolicyKey, ServiceEntry,
+    ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TrafficCount,
+    UNWRITTEN_LEN, UdpPeerKey,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -68,6 +69,11 @@ pub(crate) const SOCKET_SERVICE: &str = "SOCKET_SERVICE";
 pub(crate) const FAULTS: &str = "FAULTS";
 pub(crate) const FAULT_TARGETS: &str = "FAULT_TARGETS";
 pub(crate) const CONNECTED: &str = "CONNECTED";
+const HANDSHAKES: &str = "HANDSHAKES";
+const NEW_HANDSHAKE: &str = "NEW_HANDSHAKE";
+const CALLS: &str = "CALLS";
+pub(crate) const CONNECT_STATS: &str = "CONNECT_STATS";
+pub(crate) const ALLOWANCES: &str = "ALLOWANCES";
 
 /// Type, sizes and capacity of a map.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -114,17 +120,19 @@ fn cpus() -> u32 {
     aya::util::nr_cpus().ok().and_then(|cpus| u32::try_from(cpus).ok()).unwrap_or(1)
 }
 
+/// Each CPU takes this many free entries of an LRU map at a time (`LOCAL_FREE_TARGET` in `kernel/bpf/bpf_lru_list.c`).
+const LOCAL_FREE: u32 = 128;
+
 /// Number of connections that a map of translations with `size` entries may have.
 ///
-/// Each has two entries. The rest stays free, because an LRU map evicts before it is full: each CPU takes 128 free entries
-/// at a time (`LOCAL_FREE_TARGET` in `kernel/bpf/bpf_lru_list.c`).
+/// Each has two entries. The rest stays free, because an LRU map evicts before it is full, see [`LOCAL_FREE`].
 pub(crate) fn owner_slots(size: u32) -> u32 {
-    let free = (size / 8).max(128 * (cpus() + 1)).min(size / 2);
+    let free = (size / 8).max(LOCAL_FREE * (cpus() + 1)).min(size / 2);
     (size - free) / 2
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 35] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 40] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (IPCACHE, MapSpec::new::<u32, IpcacheLine>(Array, sizes.ipcache_lines())),
@@ -156,6 +164,11 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 35] {
         (UDP_PEERS, MapSpec::new::<UdpPeerKey, SocketTranslation>(LruHash, sizes.udp_peers)),
         (SOCKET_SERVICE, MapSpec::new::<u64, SocketTranslation>(LruHash, sizes.sockets)),
         (CONNECTED, MapSpec::new::<u32, ConnectedSocket>(Array, CONNECTED_LEN)),
+        (HANDSHAKES, MapSpec::new::<HandshakeKey, Handshake>(LruHash, HANDSHAKES_LEN + LOCAL_FREE * cpus())),
+        (NEW_HANDSHAKE, MapSpec::new::<u32, Handshake>(PerCpuArray, 1)),
+        (CALLS, MapSpec::new::<u32, Call>(Array, CALLS_LEN)),
+        (CONNECT_STATS, MapSpec::new::<BackendKey, ConnectStats>(Hash, BACKEND_KEYS_LEN)),
+        (ALLOWANCES, MapSpec::new::<BackendKey, Allowance>(Hash, BACKEND_KEYS_LEN)),
         (STEPS, MapSpec::new::<u32, u32>(ProgramArray, STEPS_LEN)),
         (METRICS, MapSpec::new::<u32, TrafficCount>(PerCpuArray, METRICS_LEN)),
         (UNWRITTEN, MapSpec::new::<u32, u64>(PerCpuArray, UNWRITTEN_LEN)),

@@ -9,13 +9,13 @@ use aya::Ebpf;
 use aya::maps::{MapData, PerCpuArray};
 use landbridge_bpf_maps::{ConnectionEntry, ConnectionKey, Direction, LruMap, NodeConfig, identity};
 use landbridge_bpf_verdict::{conntrack::is_alive, identity::is_allocated};
-use rustix::time::{ClockId, Timespec, clock_gettime};
+use rustix::time::{ClockId, Timespec, clock_getres, clock_gettime};
 
 use crate::connections::Connections;
 use crate::datapath_maps::take;
 use crate::error::{DatapathError, MapError};
 use crate::map_sizes::MapSizes;
-use crate::map_specs::{CONNECTION_STATES, CONNECTIONS, UNWRITTEN, owner_slots};
+use crate::map_specs::{UNWRITTEN, owner_slots};
 use crate::sockets::SocketMap;
 
 /// Counts the entries in use, and the entries that found no room.
@@ -47,11 +47,7 @@ impl MapUsage {
     ) -> Result<Self, DatapathError> {
         let unwritten = take(object, UNWRITTEN)?;
         Ok(Self {
-            connections: Connections::new(
-                object.map(CONNECTION_STATES).ok_or(DatapathError::Missing(CONNECTION_STATES))?,
-                object.map(CONNECTIONS).ok_or(DatapathError::Missing(CONNECTIONS))?,
-                sizes,
-            )?,
+            connections: Connections::of(object, sizes)?,
             sockets: SocketMap::take(object)?,
             unwritten: PerCpuArray::try_from(unwritten).map_err(MapError::reading(UNWRITTEN))?,
             sizes: *sizes,
@@ -127,6 +123,13 @@ const fn is_world(identity: u32) -> bool {
 /// The kernel's monotonic clock in nanoseconds, as the programs read it.
 pub(crate) fn now() -> u64 {
     u64::try_from(monotonic().as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// The kernel's `HZ`: its coarse clock advances with each tick. 0 if the resolution is another one.
+pub(crate) fn ticks_per_second() -> u32 {
+    let tick = clock_getres(ClockId::MonotonicCoarse).tv_nsec;
+    let ticks = (1_000_000_000 + tick / 2).checked_div(tick).and_then(|ticks| u32::try_from(ticks).ok());
+    ticks.filter(|ticks| (100..=1000).contains(ticks)).unwrap_or_default()
 }
 
 /// The kernel's monotonic clock.

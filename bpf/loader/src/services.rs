@@ -56,7 +56,7 @@ impl ServiceMaps {
         let mut table_ranges = RangeAllocator::new(tables.len());
         let entries = services.entries()?;
         let is_consistent = entries.values().all(|service| {
-            backend_ranges.reserve(service.first_backend, service.backend_count)
+            backend_ranges.reserve(service.first_backend, service.all_backends())
                 && table_ranges.reserve(service.maglev_group, groups_of(service.maglev_len))
         });
         let has_services = !entries.is_empty();
@@ -95,19 +95,33 @@ impl ServiceMaps {
         let backends_full = MapError::Full { map: BACKENDS, size: self.backends.len() };
         let tables_full = MapError::Full { map: MAGLEV, size: self.tables.len() };
         let before = if settings.affinity_seconds > 0 { self.positions(&key)? } else { Vec::new() };
-        let positions = keep_positions(&before, backends);
+        let (mut standby, backends): (Vec<_>, Vec<_>) =
+            backends.iter().partition(|backend| backend.is_standby != 0);
+        standby.truncate(Backend::MAX_STANDBY);
+        let standby_count = u8::try_from(standby.len()).unwrap_or_default();
+        let mut positions = keep_positions(&before, &backends);
         let Ok(backend_count) = u32::try_from(positions.len()) else { return Err(backends_full) };
         let table = lookup_table(settings.algorithm, &positions);
         let maglev_len = u32::try_from(table.len()).unwrap_or_default();
-        let Some(first_backend) = self.backend_ranges.allocate(backend_count) else {
+        positions.append(&mut standby);
+        let all_backends = backend_count.saturating_add(standby_count.into());
+        let Some(first_backend) = self.backend_ranges.allocate(all_backends) else {
             return Err(backends_full);
         };
         let Some(maglev_group) = self.table_ranges.allocate(groups_of(maglev_len)) else {
-            self.backend_ranges.release(first_backend, backend_count);
+            self.backend_ranges.release(first_backend, all_backends);
             return Err(tables_full);
         };
-        let ServiceSettings { service, algorithm, affinity_seconds, is_restricted, is_for_this_node } =
-            settings;
+        let ServiceSettings {
+            service,
+            algorithm,
+            affinity_seconds,
+            is_restricted,
+            is_for_this_node,
+            tries,
+            timeout_shift,
+            has_limit,
+        } = settings;
         prepared.keys.push(key);
         prepared.entries.push(ServiceEntry {
             first_backend,
@@ -120,6 +134,10 @@ impl ServiceMaps {
             algorithm: algorithm as u8,
             is_restricted: is_restricted.into(),
             is_for_this_node: is_for_this_node.into(),
+            standby_count,
+            tries,
+            timeout_shift,
+            has_limit: has_limit.into(),
             reserved: 0,
         });
         let groups: Vec<SlotGroup> = table.chunks(SLOTS_PER_GROUP as usize).map(group_of).collect();
@@ -132,7 +150,7 @@ impl ServiceMaps {
     /// The backends of a service by position, including free positions. Empty if the service does not exist.
     fn positions(&self, key: &ServiceKey) -> Result<Vec<Backend>, MapError> {
         let entry = self.services.get(key)?.unwrap_or_default();
-        Ok(self.backends_of(&entry).collect())
+        Ok(self.backends_of(&entry).filter(|backend| backend.is_standby == 0).collect())
     }
 
     /// The settings and sorted backends of a service.
@@ -148,13 +166,13 @@ impl ServiceMaps {
     }
 
     fn backends_of(&self, entry: &ServiceEntry) -> impl Iterator<Item = Backend> {
-        (entry.first_backend..entry.first_backend + entry.backend_count)
+        (entry.first_backend..entry.first_backend + entry.all_backends())
             .filter_map(|index| self.backends.get(index))
     }
 
     fn release(&mut self, entries: &[ServiceEntry]) {
         for entry in entries {
-            self.backend_ranges.release(entry.first_backend, entry.backend_count);
+            self.backend_ranges.release(entry.first_backend, entry.all_backends());
             self.table_ranges.release(entry.maglev_group, groups_of(entry.maglev_len));
         }
     }
@@ -206,7 +224,7 @@ impl Services<'_> {
     /// Sets settings and backends of a service.
     ///
     /// A connection sees either the old or the new backends. Without backends, connections are refused. With
-    /// more than 65,521 backends, weights have no effect.
+    /// more than 65,521 backends, weights have no effect. Of the standby backends, it takes the first [`Backend::MAX_STANDBY`].
     ///
     /// # Errors
     /// [`MapError::Full`] if a map has no room for the new entries beside the old ones, or

@@ -1,19 +1,20 @@
 //! Sockets that are connected to services, and the cookie of a network namespace.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use aya::Ebpf;
 use aya::maps::{Array, HashMap, IterableMap as _, MapData, MapError as KernelError};
-use landbridge_bpf_maps::{ConnectedSocket, SocketTranslation};
+use landbridge_bpf_maps::{Address, ConnectedSocket, ServiceFlow, ServiceFlowKey, SocketTranslation};
 use rustix::net::{AddressFamily, SocketType};
 
 use crate::datapath_maps::take;
 use crate::error::{DatapathError, MapError};
-use crate::map_specs::{CONNECTED, SOCKET_SERVICE};
+use crate::map_specs::{CONNECTED, SERVICE_FLOWS, SOCKET_SERVICE};
 use crate::{batch, growth};
 
 /// Cookie of the calling thread's network namespace, a number that the kernel never reuses.
@@ -78,12 +79,36 @@ pub struct ConnectedSockets {
     connected: Array<MapData, ConnectedSocket>,
     /// Sockets that found their entry of the array in use.
     rest: SocketMap,
+    service_flows: MapData,
 }
 
+/// Addresses and ports of a connection, as its client knows them: its own, and those of the server.
+pub type ConnectionEnds = [(Address, [u8; 2]); 2];
+
 impl ConnectedSockets {
-    pub(crate) fn take(object: &mut Ebpf, rest: SocketMap) -> Result<Self, DatapathError> {
+    /// `pins` is the directory with the maps.
+    pub(crate) fn take(object: &mut Ebpf, pins: &Path, rest: SocketMap) -> Result<Self, DatapathError> {
+        let service_flows =
+            MapData::from_pin(pins.join(SERVICE_FLOWS)).map_err(MapError::reading(SERVICE_FLOWS))?;
         let connected = Array::try_from(take(object, CONNECTED)?).map_err(MapError::reading(CONNECTED))?;
-        Ok(Self { connected, rest })
+        Ok(Self { connected, rest, service_flows })
+    }
+
+    /// Returns the backends of the TCP connections of pods that have left their first backend during the handshake. Closed
+    /// ones are among them.
+    ///
+    /// # Errors
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
+    pub fn redirected(&self) -> Result<BTreeMap<ConnectionEnds, (Address, [u8; 2])>, MapError> {
+        let mut found = BTreeMap::new();
+        batch::read(self.service_flows.fd().as_fd(), |key: ServiceFlowKey, entry: ServiceFlow| {
+            if entry.position == ServiceFlow::REDIRECTED && key.endpoint_tag != 0 {
+                let ends = [(key.client, key.client_port), (key.server, key.server_port)];
+                found.insert(ends, (entry.address, entry.port));
+            }
+        })
+        .map_err(|source| MapError::reading(SERVICE_FLOWS)(source.into()))?;
+        Ok(found)
     }
 
     /// Returns the pairs of service and backend that any socket of the node is connected to.

@@ -5,6 +5,7 @@
 //! packet ────► SERVICES ─► AFFINITY, MAGLEV ─► BACKENDS     the same for packets without a socket program
 //!                 ├─► SOURCES                               client ranges that may use the service
 //!                 └─► SERVICE_FLOWS                         backend of each connection
+//! SYN ───────► ALLOWANCES, HANDSHAKES ─► CONNECT_STATS      ejected backends, second tries, and their results
 //!
 //! packet ─► KNOWN_FLOWS, GENERATION   flow cache: forwards at once while the maps stay the same
 //!    │ not cached
@@ -38,6 +39,7 @@ mod endpoint;
 mod event;
 mod fault;
 mod fragment;
+mod handshake;
 #[cfg(feature = "trial")]
 mod injected_fault;
 mod ipcache;
@@ -62,6 +64,10 @@ pub use event::{Event, EventBudget, EventControl, EventKind, SocketEvent, Socket
 pub use fault::{FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, HeldPacket};
 pub use fragment::{
     FragmentKey, FragmentPorts, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, HeldFragment, HeldSlots, MAX_HELD_LEN,
+};
+pub use handshake::{
+    Allowance, BACKEND_KEYS_LEN, BackendKey, CALLS_LEN, Call, ConnectResult, ConnectStats, HANDSHAKES_LEN,
+    Handshake, HandshakeKey, MAX_TRIES, TriedBackend,
 };
 #[cfg(feature = "trial")]
 pub use injected_fault::{InjectedFault, TRIAL_ADDRESSES};
@@ -90,7 +96,7 @@ pub use step::Step;
 ///
 /// Increase it when the size, the layout or the meaning of a type changes. A new name of a field needs no new
 /// version: neither the kernel nor the loader compares names.
-pub const SCHEMA: u32 = 11;
+pub const SCHEMA: u32 = 12;
 
 /// Asserts the size of each type and implements `aya::Pod` for it.
 macro_rules! map_element {
@@ -108,10 +114,14 @@ map_element! {
     Address => 16,
     AffinityEntry => 32,
     AffinityKey => 24,
+    Allowance => 16,
     Backend => 24,
+    BackendKey => 40,
     BlockEntry => 8,
     BlockKey => 24,
+    Call => 16,
     CidrKey => 20,
+    ConnectStats => 56,
     ConnectedSocket => 48,
     Connection => 64,
     ConnectionEntry => 12,
@@ -126,6 +136,8 @@ map_element! {
     FaultTarget => 24,
     FragmentKey => 40,
     FragmentPorts => 8,
+    Handshake => 144,
+    HandshakeKey => 20,
     HeldFragment => 9240,
     HeldPacket => 12,
     HeldSlots => 1032,
@@ -139,7 +151,7 @@ map_element! {
     Owner => 48,
     PolicyEntry => 4,
     PolicyKey => 16,
-    ServiceEntry => 32,
+    ServiceEntry => 36,
     ServiceFlow => 24,
     ServiceFlowKey => 40,
     ServiceKey => 20,

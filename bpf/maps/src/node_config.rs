@@ -68,8 +68,8 @@ pub struct NodeConfig {
     pub flags: u32,
     /// First and last port for masquerading; zeros for [`MASQUERADE_PORTS`].
     pub masquerade_ports: [u16; 2],
-    /// 0; for later use.
-    pub reserved: u32,
+    /// The kernel's `HZ`. With 0, clients repeat their SYN as late as without the programs.
+    pub ticks_per_second: u32,
     /// Cookie of the node's own network namespace (`SO_NETNS_COOKIE`). Its sockets cannot bind ports of
     /// services. With 0, they can, and host ports do not work at loopback addresses.
     pub netns_cookie: u64,

@@ -88,6 +88,10 @@ reasons! {
     POLICY_DENIED_BY_DENYLIST = 181, "Policy denied by denylist";
     /// The time to live or hop limit has run out.
     TTL_EXCEEDED = 196, "TTL exceeded";
+    /// All backends of the service have as many connections as `landbridge.io/max-connections` allows.
+    CONNECTION_LIMIT = 253, "Connection limit of all backends reached";
+    /// A refusal or a late answer of a backend. The client does not get it, because its connection goes to another backend.
+    TRIED_ELSEWHERE = 254, "Connection goes to another backend";
     /// Not a problem of the network: `clusterctl drill` loses the packet on purpose.
     INJECTED_BY_DRILL = 255, "Injected by a drill";
 }

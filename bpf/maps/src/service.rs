@@ -106,6 +106,18 @@ pub struct ServiceSettings {
     /// A `NodePort` that stands for this node only: calls of other nodes go there unchanged, because only their own
     /// backends may answer (`externalTrafficPolicy: Local`).
     pub is_for_this_node: bool,
+    /// How many backends a TCP connection tries, at most [`MAX_TRIES`](crate::MAX_TRIES). With 0, its handshake is not
+    /// even counted.
+    pub tries: u8,
+    /// Pods repeat their SYN after a second that is halved this often, at most [`ServiceSettings::MAX_TIMEOUT_SHIFT`].
+    pub timeout_shift: u8,
+    /// Whether the [limits](crate::BackendKey::limit) of its backends apply. So a service cannot limit the backends of another.
+    pub has_limit: bool,
+}
+
+impl ServiceSettings {
+    /// An eighth of a second.
+    pub const MAX_TIMEOUT_SHIFT: u8 = 3;
 }
 
 /// A client of a restricted service.
@@ -175,11 +187,26 @@ pub struct ServiceEntry {
     pub is_restricted: u8,
     /// 1 for [`ServiceSettings::is_for_this_node`].
     pub is_for_this_node: u8,
+    /// Number of [standby](Backend::is_standby) backends, which follow the others in the `BACKENDS` array.
+    pub standby_count: u8,
+    /// [`ServiceSettings::tries`].
+    pub tries: u8,
+    /// [`ServiceSettings::timeout_shift`].
+    pub timeout_shift: u8,
+    /// 1 for [`ServiceSettings::has_limit`].
+    pub has_limit: u8,
     /// 0; for later use.
     pub reserved: u8,
 }
 
 impl ServiceEntry {
+    /// Number of entries in the `BACKENDS` array.
+    #[inline]
+    #[must_use]
+    pub const fn all_backends(&self) -> u32 {
+        self.backend_count.wrapping_add(self.standby_count as u32)
+    }
+
     #[must_use]
     pub const fn settings(&self) -> ServiceSettings {
         ServiceSettings {
@@ -188,6 +215,9 @@ impl ServiceEntry {
             affinity_seconds: self.affinity_seconds,
             is_restricted: self.is_restricted != 0,
             is_for_this_node: self.is_for_this_node != 0,
+            tries: self.tries,
+            timeout_shift: self.timeout_shift,
+            has_limit: self.has_limit != 0,
         }
     }
 }
@@ -207,15 +237,24 @@ pub struct Backend {
     /// Share of new connections, relative to the weights of the other backends. With 0, a backend has only clients that
     /// keep it by session affinity.
     pub weight: u16,
-    /// 0; for later use.
-    pub reserved: u16,
+    /// 1 if the backend gets only second tries, and the connections of ejected backends.
+    pub is_standby: u16,
 }
 
 impl Backend {
+    /// Largest number of standby backends of a frontend.
+    pub const MAX_STANDBY: usize = 8;
+
+    /// A standby backend.
+    #[must_use]
+    pub const fn standby(address: Address, port: [u8; 2], cluster: u16) -> Self {
+        Self { address, port, cluster, weight: 0, is_standby: 1 }
+    }
+
     /// A backend with weight 1.
     #[must_use]
     pub const fn new(address: Address, port: [u8; 2], cluster: u16) -> Self {
-        Self { address, port, cluster, weight: 1, reserved: 0 }
+        Self { address, port, cluster, weight: 1, is_standby: 0 }
     }
 }
 

@@ -45,13 +45,16 @@ pub struct ServiceFlow {
     /// The port that replaces [`ServiceFlowKey::client_port`], or [`ServiceFlow::SAME_PORT`]: the one that the backend sees in
     /// the entry for requests, the client's own in the entry for replies.
     pub client_port: [u8; 2],
-    /// Position of the backend among the service's backends when it was selected.
+    /// Position of the backend among the service's backends when it was selected, or [`ServiceFlow::REDIRECTED`].
     pub position: u32,
 }
 
 impl ServiceFlow {
     /// The backend sees the client's own port.
     pub const SAME_PORT: [u8; 2] = [0; 2];
+
+    /// The position in the entry of a connection that has left its first backend during the handshake.
+    pub const REDIRECTED: u32 = u32::MAX;
 
     /// The port of the client after the translation, if it is `before` now.
     #[inline]

@@ -17,7 +17,7 @@ static CONFIG: Global<NodeConfig> = Global::new(NodeConfig {
     cluster_shift: 16,
     flags: 0,
     masquerade_ports: [0; 2],
-    reserved: 0,
+    ticks_per_second: 0,
     netns_cookie: 0,
 });
 
@@ -105,6 +105,12 @@ pub fn has_socket_errors() -> bool {
 #[inline(always)]
 pub fn is_for_host_sockets_only() -> bool {
     config!(flags) & NodeConfig::HOST_SOCKETS_ONLY != 0
+}
+
+/// The kernel's `HZ`; 0 if it is unknown.
+#[inline(always)]
+pub fn ticks_per_second() -> u32 {
+    config!(ticks_per_second)
 }
 
 /// Cookie of the node's own network namespace.

@@ -7,6 +7,7 @@ pub mod overlay;
 pub mod pod;
 pub mod pod_services;
 pub mod sockets;
+pub mod tcp;
 #[cfg(feature = "trial")]
 mod trial;
 pub mod uplink;

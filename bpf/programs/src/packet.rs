@@ -1,5 +1,6 @@
 //! What programs do with one packet: parse, check, rewrite, forward and report it.
 
+pub mod answers;
 pub mod events;
 pub mod flow_cache;
 pub mod fragments;

@@ -2,6 +2,7 @@
 
 pub mod nat;
 pub mod sockets;
+pub mod tries;
 
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},

@@ -1,6 +1,8 @@
 //! The maps of addresses, endpoints, policies, connections and counters.
 
+pub mod backends;
 pub mod connections;
+pub mod handshakes;
 pub mod masquerade;
 pub mod metrics;
 pub mod owners;

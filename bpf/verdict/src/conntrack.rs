@@ -242,6 +242,20 @@ pub const fn is_established(entry: &ConnectionEntry, now: u64) -> bool {
     entry.expires_at > coarse_time(now) + LIFETIME_OPENING + REFRESH_INTERVAL
 }
 
+/// Whether a TCP connection occupies its server.
+///
+/// One that only the client has closed counts while it has packets. A client that has given up sends no RST.
+#[must_use]
+pub const fn is_open(entry: &ConnectionEntry, now: u64) -> bool {
+    match entry.flags & ConnectionEntry::CLOSED {
+        0 => is_established(entry, now),
+        ConnectionEntry::CLOSED_BY_SOURCE => {
+            entry.expires_at > coarse_time(now) + LIFETIME_TCP - LIFETIME_OTHER
+        }
+        _ => false,
+    }
+}
+
 /// A connection's entry after a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UpdatedEntry {

@@ -5,6 +5,7 @@
 //!  frame ─► packet::parse ─► Flow ─┬─► sender::check       from a tunnel: is the source genuine?
 //!                                  ├─► identity            security identity of the peer
 //!                                  ├─► service_nat         to a service: which backend? ─► selection, maglev
+//!                                  ├─► handshake           refused or unanswered: which backend next?
 //!                                  ├─► admission::admit    may it pass? ─► conntrack, policy, fragment
 //!                                  ├─► masquerade          to the outside and back: which port of the node?
 //!                                  ├─► owners              a new translation: which old one makes room?
@@ -31,6 +32,7 @@ pub mod conntrack;
 pub mod fault;
 pub mod flow_cache;
 pub mod fragment;
+pub mod handshake;
 pub mod hash;
 pub mod icmp_error;
 pub mod identity;

@@ -119,6 +119,30 @@ pub fn choose<S: Services>(maps: &S, service: &ServiceEntry, number: u32, turn: 
     (place < service.backend_count).then_some(service.first_backend.wrapping_add(place))
 }
 
+/// The search for a substitute first draws backends by their weights, then looks at some in a row, then at the standby ones.
+const DRAWN: u32 = 8;
+const IN_A_ROW: u32 = 16;
+/// Number of steps in the search for a substitute.
+#[expect(clippy::cast_possible_truncation, reason = "there are a few")]
+pub const SUBSTITUTE_STEPS: u32 = DRAWN + IN_A_ROW + Backend::MAX_STANDBY as u32;
+
+/// Returns the index of the backend that a step of the search for a substitute looks at. `seed` is the same for all steps.
+#[inline(always)]
+#[expect(clippy::cast_possible_truncation, reason = "any bits of a hash will do")]
+pub fn substitute<S: Services>(maps: &S, service: &ServiceEntry, seed: u32, step: u32) -> Option<u32> {
+    if step < DRAWN {
+        let number = Hash::new().word(u64::from(seed) << 32 | u64::from(step)).end() as u32;
+        return choose(maps, service, number, number);
+    }
+    let (first, count) = if step < DRAWN + IN_A_ROW {
+        (0, service.backend_count)
+    } else {
+        (service.backend_count, service.standby_count.into())
+    };
+    let place = ((seed >> 8) + step).checked_rem(count)?;
+    Some(service.first_backend.wrapping_add(first).wrapping_add(place))
+}
+
 /// Scales a number to one below `bound`, without a division.
 #[inline(always)]
 fn scaled(number: u32, bound: u32) -> u32 {

@@ -25,7 +25,7 @@ use core::hint::black_box;
 
 use landbridge_bpf_maps::{
     Address, Algorithm, Backend, ConnectionEntry, ConnectionKey, Direction, Reason, ServiceEntry,
-    ServiceFlow, ServiceFlowKey, ServiceKey,
+    ServiceFlow, ServiceFlowKey, ServiceKey, TriedBackend,
 };
 
 use crate::conntrack::{Connections, is_syn};
@@ -109,7 +109,26 @@ impl Candidates for Direct<'_> {
 
     #[inline(always)]
     fn has(&self, entry: &ServiceFlow) -> bool {
-        entry.address == self.0.server && entry.port == self.0.server_port
+        entry.position == ServiceFlow::REDIRECTED
+            || entry.address == self.0.server && entry.port == self.0.server_port
+    }
+}
+
+/// The backend that a [second try](crate::handshake) goes to, as the only one.
+#[derive(Clone, Copy, Debug)]
+pub struct Redirected<'a>(pub &'a TriedBackend);
+
+impl Candidates for Redirected<'_> {
+    #[inline(always)]
+    fn candidate(&self, _: u32) -> Option<Candidate> {
+        let (TriedBackend { address, port, .. }, position) = (*self.0, ServiceFlow::REDIRECTED);
+        let entry = ServiceFlow { address, port, client_port: ServiceFlow::SAME_PORT, position };
+        Some(Candidate { entry, is_new: false })
+    }
+
+    #[inline(always)]
+    fn has(&self, entry: &ServiceFlow) -> bool {
+        entry.address == self.0.address && entry.port == self.0.port
     }
 }
 

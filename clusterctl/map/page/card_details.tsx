@@ -1,8 +1,10 @@
 import { Section } from "./section.tsx";
 import { Flows } from "./flows.tsx";
-import { duration, rate } from "./format.ts";
+import { duration, plural, rate } from "./format.ts";
+import { errorText, openConnections } from "./health.ts";
 import { Icon } from "./icons.tsx";
 import { Chart, Numbers } from "./numbers.tsx";
+import type { Mesh } from "./mesh.ts";
 import type { Props } from "./props.ts";
 import { title } from "./view.ts";
 import type { Arc, Card } from "./view.ts";
@@ -57,15 +59,35 @@ function Services({ card, live: { mesh } }: Props & { card: Card }) {
     <Section name="Services">
       <ul className="list">
         {services.map(({ namespace, name, global, backends }) => (
-          <li key={`${namespace}/${name}`}>
+          <li key={`${namespace}/${name}`} className="cluster">
             <span>
               {namespace}/{name} {global && <span className="tag">global</span>}
             </span>
             <span className="muted">{backendText(backends)}</span>
+            <Connections mesh={mesh} service={`${namespace}/${name}`} cluster={card.cluster} />
           </li>
         ))}
       </ul>
     </Section>
+  );
+}
+
+/** The open connections to a service in one cluster, and the errors that the clients of each cluster see. */
+function Connections({ mesh, service, cluster }: { mesh: Mesh; service: string; cluster: string }) {
+  const clients = [...mesh.clusters.values()].flatMap(({ name, status }) =>
+    (status?.serviceHealth ?? []).filter((health) => health.service === service).map((health) => ({ name, ...health })),
+  );
+  return (
+    <>
+      <p>
+        {plural(openConnections(clients, cluster), "open connection")} to {cluster}
+      </p>
+      {clients.filter(errorText).map((health) => (
+        <p key={health.name} className="bad">
+          from {health.name}: {errorText(health)}
+        </p>
+      ))}
+    </>
   );
 }
 

@@ -1,6 +1,7 @@
 import type { Node, NodeProps } from "@xyflow/react";
 import { memo } from "react";
 import { plural } from "./format.ts";
+import { badLinks, isDrained } from "./health.ts";
 import type { Cluster } from "./mesh.ts";
 
 export type LaneNode = Node<{ name: string; cluster: Cluster | null }, "lane">;
@@ -11,6 +12,8 @@ export function health({ status, unreachable }: Cluster): { text: string; isGood
   const nodes = status?.nodes ?? [];
   const silent = nodes.filter((node) => !node.reporting).length;
   if (silent > 0) return { text: `${silent} of ${plural(nodes.length, "node")} silent`, isGood: false };
+  const [link, ...moreLinks] = status ? badLinks(status) : [];
+  if (link) return { text: moreLinks.length > 0 ? `${link}, and ${moreLinks.length} more` : link, isGood: false };
   const problems = status?.problems.length ?? 0;
   if (problems > 0) return { text: plural(problems, "problem"), isGood: false };
   return { text: plural(nodes.length, "node"), isGood: true };
@@ -22,6 +25,7 @@ export const LaneView = memo(({ data: { name, cluster } }: NodeProps<LaneNode>) 
     <section className="lane" data-bad={state?.isGood === false || undefined} aria-label={`cluster ${name}`}>
       <header>
         <b>{name || "Outside of the mesh"}</b>
+        {cluster?.status && isDrained(cluster.status) && <span className="tag">drained</span>}
         {state && (
           <span className={state.isGood ? "muted" : "bad"}>
             {state.isGood ? "● " : "▲ "}

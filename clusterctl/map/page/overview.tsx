@@ -1,6 +1,7 @@
 import { ArcNumbers } from "./card_details.tsx";
 import { Section } from "./section.tsx";
 import { plural } from "./format.ts";
+import { badLinks, errorText } from "./health.ts";
 import { health } from "./lane.tsx";
 import type { Cluster } from "./mesh.ts";
 import type { Props } from "./props.ts";
@@ -63,7 +64,7 @@ export function Overview(props: Props) {
 
 function ClusterState({ cluster }: { cluster: Cluster }) {
   const { text, isGood } = health(cluster);
-  const { problems = [], failovers = [], drains = [] } = cluster.status ?? {};
+  const { problems = [], failovers = [], drains = [], serviceHealth = [] } = cluster.status ?? {};
   const drained = drains.map((drain) => {
     const name = [drain.cluster, drain.node, drain.service].filter(Boolean).join("/");
     return `${name} is drained: ${drain.share / 10} % of its usual new connections`;
@@ -72,7 +73,12 @@ function ClusterState({ cluster }: { cluster: Cluster }) {
     const parts = Object.entries(shares).filter(([, share]) => share > 0);
     return `${service}: new connections go to ${parts.map(([name, share]) => `${name} (${share / 10} %)`).join(", ")}: ${reason}`;
   });
-  const notes = [...(cluster.unreachable ? [cluster.unreachable] : problems), ...moved, ...drained];
+  const links = cluster.status ? badLinks(cluster.status) : [];
+  const errors = serviceHealth.filter(errorText).map((health) => `${health.service}: ${errorText(health)}`);
+  // Effects come before their causes, of which there may be many.
+  const notes = cluster.unreachable
+    ? [cluster.unreachable, ...moved, ...drained]
+    : [...links, ...errors, ...moved, ...drained, ...problems];
   return (
     <li className="cluster">
       <span>

@@ -41,6 +41,22 @@ export type ClusterStatus = {
   problems: string[];
   drains: { cluster: string; node: string; service: string; share: number; target: number }[];
   failovers: Failover[];
+  /** The paths from the nodes of this cluster to those of each other one. */
+  links: { cluster: string; paths: number; unreachable: number; lossy: number; slow: number; lossPercent: number }[];
+  serviceHealth: ServiceHealth[];
+};
+
+/** The TCP connections of a cluster's clients to a service, in the last ten seconds. */
+export type ServiceHealth = {
+  service: string;
+  /** By the cluster of the backend, like `open`. */
+  accepted: Record<string, number>;
+  refused: number;
+  unanswered: number;
+  stalled: number;
+  failed: number;
+  open: Record<string, number>;
+  ejected: { address: string; cluster: string; cause: string }[];
 };
 
 export type ServiceStatus = {

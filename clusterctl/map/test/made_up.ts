@@ -55,6 +55,8 @@ export function cluster(name: string, services: [string, string][], more: Partia
     problems: [],
     drains: [],
     failovers: [],
+    links: [],
+    serviceHealth: [],
     ...more,
   };
 }

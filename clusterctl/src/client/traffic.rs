@@ -60,7 +60,10 @@ pub(crate) fn by_service(traffic: &WatchResponse) -> BTreeMap<String, ServiceTra
     let mut services: BTreeMap<String, ServiceTraffic> = BTreeMap::new();
     for edge in traffic.edges.iter().filter(|edge| !edge.service.is_empty()) {
         let service = services.entry(edge.service.clone()).or_default();
-        if let Some(destination) = edge.destination.as_ref().filter(|_| edge.connections > 0) {
+        // The address of a former peer has no cluster any more.
+        if let Some(destination) =
+            edge.destination.as_ref().filter(|to| edge.connections > 0 && !to.cluster.is_empty())
+        {
             *service.connections.entry(destination.cluster.clone()).or_default() += edge.connections;
         }
         for drops in &edge.drops {

@@ -107,12 +107,8 @@ impl List {
         }
         let about = self.about.clone().unwrap_or_default();
         let request = ListRequest { node, map: map.into(), pod, about, limit: self.limit };
-        let response = runtime()?.block_on(async {
-            let cluster = Cluster::open(self.contexts.find(&context)?).await?;
-            let mut maps = MapsClient::new(cluster.channel.clone()).max_decoding_message_size(usize::MAX);
-            let response = maps.list(request).await.map_err(|status| cluster.error(&status))?;
-            anyhow::Ok(response.into_inner())
-        })?;
+        let response = runtime()?
+            .block_on(async { fetch(&Cluster::open(self.contexts.find(&context)?).await?, request).await })?;
         let list = listing(map, &response)?;
         let more = [("node", json!(response.node)), ("omitted", json!(response.omitted))];
         print_paged(&list.render(self.output, &more)?)?;
@@ -129,6 +125,23 @@ impl List {
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+async fn fetch(cluster: &Cluster, request: ListRequest) -> anyhow::Result<ListResponse> {
+    let mut maps = MapsClient::new(cluster.channel.clone()).max_decoding_message_size(usize::MAX);
+    Ok(maps.list(request).await.map_err(|status| cluster.error(&status))?.into_inner())
+}
+
+/// Returns the first thousands of entries of a node's map, as a table.
+pub(crate) async fn table(cluster: &Cluster, node: &str, map: Map) -> anyhow::Result<String> {
+    let request =
+        ListRequest { node: node.to_owned(), map: map.into(), limit: 5000, ..ListRequest::default() };
+    let response = fetch(cluster, request).await?;
+    Ok(format!(
+        "{}\n{} entries left out\n",
+        listing(map, &response)?.render(Format::Wide, &[])?,
+        response.omitted
+    ))
 }
 
 fn listing(map: Map, response: &ListResponse) -> anyhow::Result<Listing> {

@@ -56,9 +56,9 @@ pub(crate) struct Connect {
     /// First cluster: a context of the kubeconfig, a name in the configuration, or the address of an admin API
     #[arg(value_name = "CLUSTER", add = clusters())]
     near: String,
-    /// Second cluster
-    #[arg(value_name = "PEER", add = clusters())]
-    far: String,
+    /// Second cluster. With more, all pairs are connected, one after the other
+    #[arg(value_name = "PEER", required = true, add = clusters())]
+    far: Vec<String>,
     /// Undo all steps if the nodes are not connected after this time, at most 30m
     #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = parse_timeout)]
     timeout: humantime::Duration,
@@ -78,21 +78,41 @@ Examples:
   # Check names, IDs and address ranges, without changes
   clusterctl connect a b --dry-run
 
+  # Connect each of three clusters to the two others
+  clusterctl connect a b c
+
   # Connect a cluster that is not in the configuration
   clusterctl connect a unix:///run/landbridge/b.sock";
 
 impl Connect {
     pub(crate) fn run(self) -> anyhow::Result<()> {
-        let (near, far) = (self.contexts.find(&self.near)?, self.contexts.find(&self.far)?);
+        let all = self.contexts.find_all(&[std::slice::from_ref(&self.near), &self.far].concat())?;
+        let pairs =
+            all.iter().enumerate().flat_map(|(at, near)| all[at + 1..].iter().map(move |far| (near, far)));
+        let pairs: Vec<_> = pairs.collect();
         runtime()?.block_on(async {
-            // Both have to respond before either is changed.
-            let (near, far) = tokio::try_join!(Cluster::open(near), Cluster::open(far))?;
-            let (near, far) =
-                (Side::describe(Api::Admin(near.into())), Side::describe(Api::Admin(far.into())));
-            let (near, far) = tokio::try_join!(near, far)?;
-            let Self { share_flows, dry_run, .. } = self;
-            connect(near, far, Options { timeout: *self.timeout, share_flows, dry_run }).await
+            for (done, (near, far)) in pairs.iter().enumerate() {
+                match self.connect_pair(near, far).await {
+                    Err(error) if done > 0 && !self.dry_run => {
+                        let (all, near, far) = (pairs.len(), &near.name, &far.name);
+                        return Err(error.context(format!(
+                            "{done} of {all} pairs are connected, but not {near} and {far}"
+                        )));
+                    }
+                    outcome => outcome?,
+                }
+            }
+            Ok(())
         })
+    }
+
+    async fn connect_pair(&self, near: &ClusterContext, far: &ClusterContext) -> anyhow::Result<()> {
+        // Both have to respond before either is changed.
+        let (near, far) = tokio::try_join!(Cluster::open(near.clone()), Cluster::open(far.clone()))?;
+        let (near, far) = (Side::describe(Api::Admin(near.into())), Side::describe(Api::Admin(far.into())));
+        let (near, far) = tokio::try_join!(near, far)?;
+        let Self { share_flows, dry_run, .. } = *self;
+        connect(near, far, Options { timeout: *self.timeout, share_flows, dry_run }).await
     }
 }
 
@@ -269,8 +289,9 @@ async fn wait_until_verified(
         };
         if Deadline::now() >= deadline {
             bail!(
-                "timed out connecting {near} and {far}: {}; see `clusterctl status` and the logs of both apiservers",
-                missing.join("; ")
+                "timed out connecting {near} and {far}: {}; {}",
+                missing.join("; "),
+                verify::advice(&missing)
             );
         }
         sleep(POLL_INTERVAL).await;

@@ -3,18 +3,21 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use landbridge_api::admin::{DescribeClusterRequest, RemovePeerRequest};
+use landbridge_api::admin::{DescribeClusterRequest, DrainRequest, RemovePeerRequest};
 use landbridge_output::{Mark, eprintln, escaped, print_line};
+use tonic::Code;
 
 use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
 use crate::terminal::completion::clusters;
-use crate::{PARTIAL, runtime};
+use crate::{PARTIAL, REFUSED, runtime};
 
 /// Disconnect two clusters
 ///
 /// Each cluster removes the other one and its records. If one cluster is down or no longer exists, the other
 /// one still removes it. Run the command again when the cluster is back.
+///
+/// If the clients of one cluster have healthy backends only in the other one, the command refuses.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Disconnect {
@@ -24,6 +27,12 @@ pub(crate) struct Disconnect {
     /// Second cluster
     #[arg(value_name = "PEER", add = clusters())]
     far: String,
+    /// Disconnect also if services lose their last healthy backends
+    #[arg(long)]
+    force: bool,
+    /// Only check whether services would lose their last healthy backends
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     contexts: Contexts,
 }
@@ -35,7 +44,8 @@ Examples:
 Exit codes:
   0  both clusters are disconnected
   1  failure
-  5  only one cluster responded and removed the other one";
+  5  only one cluster responded and removed the other one
+  6  refused, because services have no healthy backend elsewhere";
 
 impl Disconnect {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
@@ -48,6 +58,28 @@ impl Disconnect {
             let (near, far) =
                 tokio::join!(with_name(open(near), &self.near), with_name(open(far), &self.far));
             let (near_is_up, far_is_up) = (near.0.is_ok(), far.0.is_ok());
+            let needs = [needs_peer(&near.0, &far.1).await, needs_peer(&far.0, &near.1).await];
+            // With --force, a cluster that cannot answer is no reason to stop.
+            let needs =
+                needs.into_iter().map(|needs| if self.force { Ok(needs.unwrap_or(true)) } else { needs });
+            let is_safe = !needs.collect::<anyhow::Result<Vec<_>>>()?.contains(&true);
+            if !is_safe && !self.force {
+                eprintln!("nothing has changed; start backends elsewhere, or use --force");
+                return Ok(ExitCode::from(REFUSED));
+            }
+            if self.dry_run {
+                let errors: Vec<_> = [near.0, far.0].into_iter().filter_map(Result::err).collect();
+                for error in &errors {
+                    eprintln!("{} {error:#}", Mark::Bad);
+                }
+                if is_safe && errors.is_empty() {
+                    print_line(format_args!(
+                        "{} the clusters can be disconnected: services have other backends",
+                        Mark::Good
+                    ))?;
+                }
+                return Ok(if errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) });
+            }
             let near_done = remove_peer(near.0, &far.1, far_is_up).await?;
             let far_done = remove_peer(far.0, &near.1, near_is_up).await?;
             match (near_done, far_done) {
@@ -77,6 +109,27 @@ async fn with_name(
         Ok(description) => (Ok(cluster), description.into_inner().name),
         Err(status) => (Err(cluster.error(&status)), fallback.to_owned()),
     }
+}
+
+/// Returns whether the clients of a cluster have their last healthy backends in `peer`, and names the services.
+async fn needs_peer(cluster: &anyhow::Result<Cluster>, peer: &str) -> anyhow::Result<bool> {
+    let Ok(cluster) = cluster else { return Ok(false) };
+    // The same question as before a drain.
+    let request = DrainRequest { peer: peer.to_owned(), dry_run: true, ..DrainRequest::default() };
+    let services = match cluster.api.clone().drain(request).await {
+        Ok(response) => response.into_inner().last_backends,
+        // It has no such peer. The removal says so.
+        Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => Vec::new(),
+        Err(status) => return Err(cluster.error(&status).context("nothing has changed")),
+    };
+    if !services.is_empty() {
+        let (services, peer) = (escaped(&services.join(", ")), escaped(peer));
+        eprintln!(
+            "{} clients in cluster {cluster} have the last healthy backends of {services} in cluster {peer}",
+            Mark::Warning
+        );
+    }
+    Ok(!services.is_empty())
 }
 
 /// Removes `peer` from a cluster. Returns false and prints the reason if that failed.

@@ -1,21 +1,25 @@
 //! `clusterctl drain` and `clusterctl undrain`: take a part of the mesh out of service, and return it.
 
-mod progress;
+pub(crate) mod progress;
 
 use std::collections::BTreeSet;
+use std::env;
 use std::fmt;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{anyhow, bail, ensure};
 use clap::Args;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use landbridge_api::admin::{DrainRequest, DrainResponse, DrainStatus};
-use landbridge_output::{Mark, eprintln, escaped, print_line};
+use landbridge_output::{API_VERSION, Format, Mark, eprintln, escaped, print_line};
+use serde::Serialize;
 use tonic::Code;
 
+use self::progress::{Wait, Watched};
 use crate::client::contexts::Contexts;
 use crate::client::mesh::{Member, Mesh};
+use crate::terminal::cells::names;
 use crate::terminal::completion::{clusters, services};
 use crate::{PARTIAL, REFUSED, runtime};
 
@@ -24,8 +28,8 @@ use crate::{PARTIAL, REFUSED, runtime};
 /// New connections go to the backends of other clusters and nodes. Open connections and pods stay. This lasts until
 /// `undrain`, also after restarts.
 ///
-/// If a service has healthy backends only there, the command refuses. With --force, the services that it names
-/// refuse new connections until they have other backends.
+/// If the clients of any cluster have healthy backends only there, the command refuses. With --force, the services that it
+/// names refuse new connections until they have other backends.
 #[derive(Args, Debug)]
 #[command(after_help = DRAIN_EXAMPLES)]
 pub(crate) struct Drain {
@@ -34,22 +38,36 @@ pub(crate) struct Drain {
     /// Move new connections gradually, over this time [default: at once]
     #[arg(long, value_name = "DURATION")]
     over: Option<humantime::Duration>,
-    /// Wait until there are no new connections, and print the progress. Ctrl-C ends the command, not the drain
-    #[arg(long, conflicts_with = "dry_run")]
-    wait: bool,
+    /// Why, for others who see the drain in `clusterctl status`. Connected clusters see it, too
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    #[command(flatten)]
+    wait: Wait,
+    /// Close the connections that are still open this long after the drain is complete. Their clients get a reset
+    #[arg(long, value_name = "DURATION", conflicts_with = "from")]
+    close_after: Option<humantime::Duration>,
+    /// Close them one by one, over this time
+    #[arg(long, default_value = "10s", value_name = "DURATION", requires = "close_after")]
+    close_over: humantime::Duration,
     /// Also remove the last healthy backends of services. These services then refuse new connections
     #[arg(long)]
     force: bool,
     /// Only check whether services would lose their last healthy backends
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["confirmed", "idle"])]
     dry_run: bool,
+    /// Output format. Others than `table` print the drain at the end, and all messages to standard error
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
+    output: Format,
 }
 
 const DRAIN_EXAMPLES: &str = "\
 Examples:
   # Take cluster b out of service within 5 minutes, for example before an upgrade
-  clusterctl drain b --over 5m --wait
+  clusterctl drain b --over 5m --wait --reason 'upgrade to 1.37'
   clusterctl undrain b
+
+  # Also wait for open connections, and close those that are left after 10 minutes
+  clusterctl drain b --wait-idle --close-after 10m
 
   # One node of it, or one service
   clusterctl drain b/node1
@@ -59,10 +77,23 @@ Examples:
   clusterctl drain b --from a
 
 Exit codes:
-  0  success
-  1  failure
-  5  with --from: some of the clusters are unchanged
+  0  success; with --wait: every node of every client cluster has confirmed
+  1  failure, or somebody has undone the drain meanwhile
+  4  with --wait-idle: connections are still open after --wait-timeout
+  5  some clusters are unchanged or were not checked; with --wait: the part may still get new connections
   6  refused, because services have no healthy backend elsewhere";
+
+/// The output for programs.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Document<'a> {
+    api_version: &'static str,
+    kind: &'static str,
+    /// One for each cluster that was asked.
+    responses: &'a [DrainResponse],
+    /// The last state that each of them has reported.
+    drains: &'a [DrainStatus],
+}
 
 /// Send new connections to a drained cluster, node or service again
 #[derive(Args, Debug)]
@@ -120,93 +151,143 @@ impl Drain {
                 }
                 (mesh.members, peer)
             };
-            let (force, over_millis) = (self.force, millis(self.over));
-            let request = DrainRequest { peer, force, over_millis, ..part.request() };
-            if !self.check(&part, &members, &request).await? {
-                return Ok(ExitCode::from(REFUSED));
-            }
-            if self.dry_run {
-                return Ok(ExitCode::SUCCESS);
-            }
-            self.drain(&part, &members, &request).await
+            let request = DrainRequest {
+                peer,
+                force: self.force,
+                dry_run: self.dry_run,
+                over_millis: millis(self.over),
+                author: author(),
+                reason: self.reason.clone().unwrap_or_default(),
+                close_after_millis: self.close_after.map(|after| millis(Some(after))),
+                close_over_millis: millis(Some(self.close_over)),
+                ..part.request()
+            };
+            let (mut responses, mut drains) = (Vec::new(), Vec::new());
+            let code = self.drain(&part, members, &request, &mut responses, &mut drains).await?;
+            let document =
+                Document { api_version: API_VERSION, kind: "Drain", responses: &responses, drains: &drains };
+            self.output.document(&document)?.map_or(Ok(()), print_line)?;
+            Ok(ExitCode::from(code))
         })
     }
 
-    /// Asks all clusters before any of them changes. Returns whether the drain may begin.
-    async fn check(&self, part: &Part, members: &[Member], request: &DrainRequest) -> anyhow::Result<bool> {
-        let request = DrainRequest { dry_run: true, ..request.clone() };
-        let responses = try_join_all(members.iter().map(|member| call(member, request.clone()))).await?;
-        let last: BTreeSet<_> = responses.iter().flat_map(|response| &response.last_backends).collect();
-        let services = last.iter().map(|name| escaped(name)).collect::<Vec<_>>().join(", ");
-        if last.is_empty() {
-            if self.dry_run {
-                print_line(format_args!(
-                    "{} {part} can be drained: services have other backends",
-                    Mark::Good
-                ))?;
-            }
-        } else if self.force {
-            eprintln!(
-                "{} {part} has the last healthy backends of {services}: --force removes them, too",
-                Mark::Warning
-            );
-        } else {
-            eprintln!(
-                "{} nothing has changed: {part} has the last healthy backends of {services}; start others elsewhere, or use --force",
-                Mark::Bad
-            );
-        }
-        Ok(last.is_empty() || self.force)
-    }
-
+    /// Returns the exit code, and adds what the clusters say to `responses` and `drains`.
     async fn drain(
         &self,
         part: &Part,
-        members: &[Member],
+        members: Vec<Member>,
         request: &DrainRequest,
-    ) -> anyhow::Result<ExitCode> {
-        let responses = join_all(members.iter().map(|member| call(member, request.clone()))).await;
-        let (mut done, mut gradual) = (0, Vec::new());
-        for (member, response) in members.iter().zip(responses) {
+        responses: &mut Vec<DrainResponse>,
+        drains: &mut Vec<DrainStatus>,
+    ) -> anyhow::Result<u8> {
+        // Several clusters are asked before any of them changes.
+        let first = DrainRequest { dry_run: request.dry_run || members.len() > 1, ..request.clone() };
+        *responses = try_join_all(members.iter().map(|member| call(member, first.clone()))).await?;
+        if !may_begin(part, responses, self.force) {
+            return Ok(REFUSED);
+        }
+        let mut code =
+            if responses.iter().all(|response| response.unchecked.is_empty()) { 0 } else { PARTIAL };
+        if self.dry_run {
+            if code == 0 && responses.iter().all(|response| response.last_backends.is_empty()) {
+                self.say(format_args!("{} {part} can be drained: services have other backends", Mark::Good))?;
+            }
+            return Ok(code);
+        }
+        let (all, mut begun) = (members.len(), Vec::new());
+        for (member, checked) in members.into_iter().zip(responses) {
             let from = if request.peer.is_empty() {
                 String::new()
             } else {
                 format!(" from cluster {}", escaped(&member.name))
             };
-            let response = match response {
-                Ok(response) if self.force || response.last_backends.is_empty() => response,
+            let response =
+                if first.dry_run { call(&member, request.clone()).await } else { Ok(checked.clone()) };
+            match response {
+                Ok(response) if self.force || response.last_backends.is_empty() => {
+                    *checked = response;
+                    begun.push((member, from, &*checked));
+                }
                 failed => {
                     let error =
                         failed.err().unwrap_or_else(|| anyhow!("a service has just lost its other backends"));
                     eprintln!("{} {part} is not drained{from}: {error:#}", Mark::Bad);
-                    continue;
-                }
-            };
-            done += 1;
-            let again = if response.changed { "" } else { ", as before" };
-            match time_until(response.complete_millis).map(humantime::format_duration) {
-                None => {
-                    print_line(format_args!("{} {part} gets no new connections{from}{again}", Mark::Good))?;
-                }
-                Some(left) => {
-                    gradual.push(member);
-                    print_line(format_args!(
-                        "{} {part} gets fewer new connections{from}, and none in {left}{again}",
-                        Mark::Good
-                    ))?;
                 }
             }
         }
-        if done == 0 {
-            return Ok(ExitCode::FAILURE);
+        if begun.is_empty() {
+            return Ok(1);
         }
-        print_line(format_args!("  Progress: clusterctl status    Undo: {}", self.target.undo()))?;
-        for member in gradual.into_iter().filter(|_| self.wait) {
-            let drained = if request.peer.is_empty() { &member.name } else { &request.peer };
-            progress::wait(part, drained, member).await?;
+        if begun.len() < all {
+            code = PARTIAL;
         }
-        Ok(if done == members.len() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) })
+        for (member, from, response) in begun {
+            let cluster = if request.peer.is_empty() { member.name.clone() } else { request.peer.clone() };
+            let watched = Watched { part, cluster, from, response, output: &self.output };
+            let (outcome, last) = self.wait.follow(&watched, member).await?;
+            drains.extend(last);
+            code = if outcome == 0 { code } else { outcome };
+        }
+        self.say(format_args!("  Progress: clusterctl status    Undo: {}", self.target.undo()))?;
+        Ok(code)
     }
+
+    fn say(&self, line: fmt::Arguments<'_>) -> anyhow::Result<()> {
+        say(&self.output, line)
+    }
+}
+
+/// Prints a line for people. Standard output is for the document if a program reads it.
+fn say(output: &Format, line: fmt::Arguments<'_>) -> anyhow::Result<()> {
+    if output.is_for_people() {
+        return print_line(line);
+    }
+    eprintln!("{line}");
+    Ok(())
+}
+
+/// Prints what the guard for last backends has found. Returns whether the drain may begin.
+fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
+    let last: BTreeSet<_> = responses.iter().flat_map(|response| &response.last_backends).collect();
+    let services = last.iter().map(|name| escaped(name)).collect::<Vec<_>>().join(", ");
+    let clusters = responses.iter().flat_map(|response| &response.needed_by).map(|user| user.cluster.clone());
+    let clients = match names(&clusters.collect()).as_str() {
+        "-" => String::new(),
+        clusters => format!(" for clients in {clusters}"),
+    };
+    if !last.is_empty() && !force {
+        eprintln!(
+            "{} nothing has changed: {part} has the last healthy backends of {services}{clients}; start others elsewhere, wait \
+             for other drains, or use --force",
+            Mark::Bad
+        );
+        return false;
+    }
+    if !last.is_empty() {
+        eprintln!(
+            "{} {part} has the last healthy backends of {services}{clients}: --force removes them, too",
+            Mark::Warning
+        );
+    }
+    for cluster in responses.iter().flat_map(|response| &response.unchecked) {
+        eprintln!(
+            "{} cluster {} has not said whether its clients need {part}",
+            Mark::Warning,
+            escaped(cluster)
+        );
+    }
+    true
+}
+
+/// Such as `ann@laptop`.
+fn author() -> String {
+    let user = ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(|name| env::var(name).ok());
+    let host = rustix::system::uname();
+    format!(
+        "{}@{}",
+        user.unwrap_or_else(|| rustix::process::getuid().as_raw().to_string()),
+        host.nodename().to_string_lossy()
+    )
 }
 
 async fn call(member: &Member, request: DrainRequest) -> anyhow::Result<DrainResponse> {

@@ -17,6 +17,7 @@ mod preflight;
 mod report;
 mod run;
 mod schedule;
+mod stop;
 
 use std::env;
 use std::process::ExitCode;
@@ -39,13 +40,15 @@ pub(crate) struct Drill {
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl drill run --kill b --service shop/cart --max-errors 0.1%
+  clusterctl drill run --kill b --service shop/cart
+  clusterctl drill stop
   clusterctl drill list
   clusterctl drill show latest";
 
 #[derive(Debug, Subcommand)]
 enum Command {
     Run(Box<run::Run>),
+    Stop(Box<stop::Stop>),
     List(List),
     Show(Show),
     Compare(compare::Compare),
@@ -82,6 +85,7 @@ impl Drill {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         match self.command {
             Command::Run(run) => run.run(),
+            Command::Stop(stop) => stop.run(),
             Command::List(list) => list.run().map(|()| ExitCode::SUCCESS),
             Command::Show(show) => show.run().map(|()| ExitCode::SUCCESS),
             Command::Compare(compare) => compare.run().map(|()| ExitCode::SUCCESS),
@@ -161,7 +165,7 @@ impl Show {
         ))?;
         print_line(format_args!(
             "{} calls per second from {} to {}\n\n{}\n\nRepeat: {}",
-            report.rate,
+            report.measured_rate(),
             escaped(&report.source),
             escaped(&report.service),
             report.text(),

@@ -11,12 +11,12 @@ use clap::Args;
 use landbridge_output::{eprintln, escaped, print_line};
 use tokio::io::copy_bidirectional;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::client::admin::{Connection, Target};
 use crate::client::contexts::{Access, Contexts};
 use crate::runtime;
+use crate::terminal::signals::Signals;
 
 /// Connections at the same time. Further ones wait.
 const MAX_CONNECTIONS: usize = 100;
@@ -58,7 +58,7 @@ impl Forward {
         let socket = path::absolute(&self.socket).context("PATH")?;
         let shown = escaped(&socket.display().to_string());
         runtime()?.block_on(async {
-            let ended = ended()?;
+            let mut signals = Signals::new()?;
             let target = Target::find(&context.access).await?;
             // An error is clearer now than at the first use.
             let unreachable = || format!("cluster {} does not respond at {}", context.name, context.access);
@@ -73,24 +73,10 @@ impl Forward {
             ))?;
             tokio::select! {
                 never = forward(&mut listener, &target, &context.access) => never,
-                () = ended => Ok(()),
+                () = signals.next() => Ok(()),
             }
         })
     }
-}
-
-/// Returns a future that completes when this process should end.
-fn ended() -> io::Result<impl Future<Output = ()>> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
-        }
-    })
 }
 
 /// Deletes the socket of a process that was killed.

@@ -12,7 +12,7 @@ use crate::terminal::reading::{Answers, Reading};
 
 /// List the nodes of clusters
 ///
-/// Nodes measure reachability and round-trip times with probes that take the path of pod traffic.
+/// Nodes measure reachability, round-trip times and loss with probes that take the path of pod traffic.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  clusterctl nodes\n  clusterctl nodes a -o wide --watch")]
 pub(crate) struct Nodes {
@@ -29,8 +29,8 @@ impl Nodes {
 pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     let mut nodes = Listing::new(
         "NodeList",
-        &["CLUSTER", "NODE", "STATUS", "PODS", "REACHABLE NODES", "MAX RTT"],
-        &["ADDRESS", "POD CIDR", "DROPPED PACKETS"],
+        &["CLUSTER", "NODE", "STATUS", "PODS", "REACHABLE NODES", "MAX RTT", "MAX LOSS"],
+        &["AVOIDED NODES", "ADDRESS", "POD CIDR", "DROPPED PACKETS"],
     );
     for cluster in &answers.clusters {
         for node in &cluster.nodes {
@@ -55,6 +55,14 @@ fn cells(cluster: &GetStatusResponse, node: &NodeStatus) -> Vec<String> {
         *drops.entry(&drop.name).or_default() += drop.packets;
     }
     let drops = drops.into_iter().map(|(reason, packets)| format!("{packets} {}", escaped(reason)));
+    let avoided = node.paths.iter().filter(|path| !path.reachable || !path.fault.is_empty()).map(|path| {
+        escaped(&format!(
+            "{}/{} {}",
+            path.cluster,
+            path.node,
+            if path.reachable { &path.fault } else { "unreachable" }
+        ))
+    });
     let reachable_nodes = format!("{reachable}/{all}");
     vec![
         escaped(&cluster.cluster),
@@ -64,6 +72,12 @@ fn cells(cluster: &GetStatusResponse, node: &NodeStatus) -> Vec<String> {
         node.endpoints.to_string(),
         if reachable < all { Tone::Bad.paint(reachable_nodes) } else { reachable_nodes },
         millis(slowest),
+        match node.paths.iter().map(|path| path.loss_percent).max() {
+            None => "-".to_owned(),
+            Some(0) => "0 %".to_owned(),
+            Some(percent) => Tone::Bad.paint(format!("{percent} %")),
+        },
+        list(avoided),
         escaped(&node.address),
         escaped(&node.pod_cidr),
         list(drops),

@@ -18,11 +18,11 @@ use clap::Args;
 use futures_util::StreamExt;
 use k8s_openapi::jiff::Timestamp;
 use landbridge_api::FieldMask;
-use landbridge_api::hubble::flow::LostEvent;
+use landbridge_api::hubble::flow::{FlowFilter, LostEvent, Verdict};
 use landbridge_api::hubble::observer::get_flows_response::ResponseTypes;
 use landbridge_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
 use landbridge_api::hubble::relay::{NodeState, NodeStatusEvent};
-use landbridge_flows::{Filters, loss_reason, merged_flows, reason};
+use landbridge_flows::{Filters, FlowJson, loss_reason, merged_flows, reason};
 use landbridge_output::{Mark, eprintln, escaped};
 use prost::Message;
 use tokio::task::JoinSet;
@@ -176,6 +176,23 @@ impl Observe {
             field_mask: (!self.field_mask.is_empty()).then(|| FieldMask { paths: self.field_mask.clone() }),
         }
     }
+}
+
+/// Returns the last drops of a cluster, as one JSON document on each line.
+pub(crate) async fn last_drops(cluster: &Cluster, number: u64) -> anyhow::Result<String> {
+    let dropped = FlowFilter { verdict: vec![Verdict::Dropped.into()], ..FlowFilter::default() };
+    let request =
+        GetFlowsRequest { number, whitelist: vec![dropped.encode_to_vec()], ..GetFlowsRequest::default() };
+    let servers = vec![cluster.flow_server()];
+    let mut flows = pin!(merged_flows(Arc::new(move || servers.clone()), request, relay_metadata(1)));
+    let (json, mut lines) = (FlowJson::default(), Vec::new());
+    while let Some(response) = flows.next().await {
+        let response = response.map_err(|status| anyhow!("{}", reason(&status)))?;
+        if let Some(ResponseTypes::Flow(flow)) = &response.response_types {
+            lines.extend(json.encode(&response, flow).map(|flow| flow.to_string()));
+        }
+    }
+    Ok(lines.join("\n"))
 }
 
 /// Nodes or clusters that send no flows.

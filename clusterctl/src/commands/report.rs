@@ -5,6 +5,8 @@
 //!   README.txt               what is inside
 //!   check.txt                the result of `clusterctl check`
 //!   clusters/a/status.json   the complete status of a cluster
+//!   clusters/a/drops.json    the last dropped packets
+//!   clusters/a/maps/a1/…     services, policies and addresses in the BPF maps of some nodes
 //!   clusters/a/logs/…        the last lines of all its programs, on Kubernetes
 //! ```
 
@@ -24,24 +26,32 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, LogParams};
 use kube::{Api, ResourceExt as _};
 use landbridge_api::admin::GetStatusRequest;
+use landbridge_api::maps::Map;
 use landbridge_output::{Mark, print_line, strip_colors};
 
 use self::redaction::Redaction;
 use crate::client::admin::in_time;
 use crate::client::contexts::{Access, ClusterContext};
 use crate::client::kubernetes::{api_error, client};
+use crate::client::mesh::Member;
+use crate::commands::bpf;
 use crate::commands::certs::seconds_since_1970;
 use crate::commands::check::report_text;
-use crate::terminal::reading::Asking;
+use crate::commands::observe::last_drops;
+use crate::terminal::reading::{Asking, SUMMARY};
 use crate::{PARTIAL, runtime};
 
 /// Last lines of each program's log.
 const LOG_LINES: i64 = 2000;
+/// Last drops of each cluster.
+const DROPS: u64 = 500;
+/// Nodes of each cluster whose maps are included.
+const NODES: usize = 3;
 
 /// Collect logs and status for a bug report
 ///
-/// It has the status of all clusters, the result of all checks, and on Kubernetes the last lines of all logs. It has no keys.
-/// Addresses are replaced, each by the same word everywhere. Names of clusters, nodes, pods and services stay.
+/// It has the status of all clusters, the result of all checks, the last dropped packets, the BPF maps of three nodes of each
+/// cluster, and on Kubernetes the last lines of all logs. It has no keys. Addresses are replaced, each by the same word everywhere. Names of clusters, nodes, pods and services stay.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Report {
@@ -74,7 +84,9 @@ impl Report {
         let (answers, logs) = runtime()?.block_on(async {
             let logs = contexts.iter().map(|context| logs_of(context, self.asking.timeout()));
             let (answers, logs) = tokio::join!(self.asking.ask(GetStatusRequest::default()), join_all(logs));
-            anyhow::Ok((answers?, logs.concat()))
+            let answers = answers?;
+            let datapaths = contexts.iter().map(|context| datapath_of(context, self.asking.timeout()));
+            anyhow::Ok((answers, [logs, join_all(datapaths).await].concat().concat()))
         })?;
 
         let mut files = vec![
@@ -119,11 +131,37 @@ impl Report {
             "Written by clusterctl {} of Landbridge.\n\n\
              check.txt                    result of all checks\n\
              clusters/NAME/status.json    status of each cluster\n\
+             clusters/NAME/drops.json     last dropped packets, as `clusterctl observe -o json` prints them\n\
+             clusters/NAME/maps/NODE/     services, policies and addresses in the BPF maps of some nodes\n\
              clusters/NAME/logs/          last lines of all programs, on Kubernetes\n\n\
              There are no keys and no certificates. {addresses} Names of clusters, nodes, pods and services are included.\n",
             env!("CARGO_PKG_VERSION")
         )
     }
+}
+
+/// Returns the last drops of a cluster, and the maps of some nodes. An error becomes the content of its file.
+async fn datapath_of(context: &ClusterContext, timeout: Duration) -> Vec<(String, String)> {
+    // The status reports a cluster that does not respond.
+    let Ok(member) = Member::open_within(context.clone(), timeout).await else { return Vec::new() };
+    let (cluster, name, timeout) = (&member.cluster, &member.name, timeout.saturating_mul(5));
+    let text = |outcome: anyhow::Result<String>| outcome.unwrap_or_else(|error| format!("{error:#}"));
+    let drops = in_time(name, timeout, last_drops(cluster, DROPS)).await;
+    let mut files = vec![(format!("clusters/{name}/drops.json"), text(drops))];
+    let status =
+        async { cluster.api.clone().get_status(SUMMARY).await.map_err(|status| cluster.error(&status)) };
+    let nodes =
+        in_time(name, timeout, status).await.map(|status| status.into_inner().nodes).unwrap_or_default();
+    for node in nodes.iter().filter(|node| node.reporting).take(NODES) {
+        for (map, file) in [(Map::Services, "services"), (Map::Policy, "policy"), (Map::Ipcache, "ipcache")] {
+            let entries = in_time(name, timeout, bpf::table(cluster, &node.name, map)).await;
+            files.push((
+                format!("clusters/{name}/maps/{}/{file}.txt", node.name),
+                strip_colors(&text(entries)),
+            ));
+        }
+    }
+    files
 }
 
 /// Returns the logs of a cluster on Kubernetes. An error becomes a file.

@@ -1,6 +1,7 @@
 //! `clusterctl services`: lists and operates services that span clusters.
 
 mod at_risk;
+pub(crate) mod health;
 pub(crate) mod list;
 mod measured;
 mod publish;
@@ -31,7 +32,8 @@ const TRAFFIC_PERIOD: Duration = Duration::from_mins(1);
 /// List and operate services that span clusters
 ///
 /// Shows which clusters share the backends of a service, and which use them. `2/3` means that 2 of 3 backends are healthy.
-/// The column TRAFFIC has the clusters that served the new connections of the last minute.
+/// The column TRAFFIC has the clusters that served the new connections of the last minute. FAILED and OPEN are about
+/// TCP connections. Arguments of the form NAMESPACE/NAME select services.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true, after_help = LIST_EXAMPLES)]
 pub(crate) struct Services {
@@ -40,6 +42,9 @@ pub(crate) struct Services {
     /// Also list services that belong to a single cluster
     #[arg(long)]
     all: bool,
+    /// Only list the services of this namespace
+    #[arg(short, long, value_name = "NAMESPACE", conflicts_with = "at_risk")]
+    namespace: Option<String>,
     /// Only list services that would lose all healthy backends if one cluster or node failed. The exit code is 3 if there are any
     #[arg(long)]
     at_risk: bool,
@@ -51,6 +56,7 @@ const LIST_EXAMPLES: &str = "\
 Examples:
   clusterctl services
   clusterctl services --all -o wide
+  clusterctl services shop/cart
 
   # Which services does the loss of one cluster or node take down?
   clusterctl services --at-risk
@@ -131,7 +137,7 @@ impl FromStr for ClusterWeight {
 }
 
 impl Services {
-    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(crate) fn run(mut self) -> anyhow::Result<ExitCode> {
         match self.command {
             Some(ServicesCommand::Weight(weight)) => weight.run(),
             Some(ServicesCommand::Publish(publish)) => publish.run(),
@@ -141,7 +147,18 @@ impl Services {
                 let nothing = "no global services found; `--all` lists those of single clusters";
                 let status = GetStatusRequest { without_paths: true, without_services: false };
                 let question = Question { status, traffic: TRAFFIC_PERIOD };
-                self.reading.list(question, nothing, |answers| list::listing(answers, self.all))
+                let named = self.reading.take_services();
+                let is_wanted = |name: &str, is_global: bool| {
+                    let namespace = name.split_once('/').map(|(namespace, _)| namespace);
+                    let is_listed = if named.is_empty() {
+                        is_global || self.all
+                    } else {
+                        named.iter().any(|it| it == name)
+                    };
+                    is_listed && (self.namespace.is_none() || self.namespace.as_deref() == namespace)
+                };
+                let nothing = if named.is_empty() { nothing } else { "no cluster has such a service" };
+                self.reading.list(question, nothing, |answers| list::listing(answers, is_wanted))
             }
         }
     }

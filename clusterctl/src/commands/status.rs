@@ -1,5 +1,6 @@
 //! `clusterctl status`: shows at one look whether all clusters work, and what to do if not.
 
+mod links;
 mod traffic;
 
 use std::collections::BTreeMap;
@@ -7,24 +8,29 @@ use std::process::ExitCode;
 
 use clap::Args;
 use landbridge_api::admin::{GetStatusRequest, GetStatusResponse, ReplicaStatus};
-use landbridge_output::{API_VERSION, Format, Mark, Tone, escaped, table};
+use landbridge_output::{API_VERSION, Format, Mark, Tone, escaped, print_paged, table};
 use serde::Serialize;
 
+use crate::TimedOut;
 use crate::commands::certs::seconds_since_1970;
 use crate::commands::services::list::services_without_backends;
 use crate::commands::{certs, nodes, peers, services};
-use crate::terminal::cells::{list, millis, time_left};
+use crate::terminal::cells::{list, time_left};
 use crate::terminal::reading::{Answers, Reading, SUMMARY, Shown, Unreachable};
 
 /// Show whether all clusters work
 ///
-/// Lists the problems of all clusters, each with the next step. `-o wide` also shows apiservers, nodes, peers, certificates and
+/// Shows the paths between clusters, the services that suffer and where their connections go, and all problems, each with the
+/// next step. `-o wide` also shows apiservers, nodes, peers, certificates and
 /// services.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     reading: Reading,
+    /// Wait until all clusters respond and have no problems, at most this long
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "5m", conflicts_with = "watch")]
+    wait: Option<humantime::Duration>,
 }
 
 const EXAMPLES: &str = "\
@@ -39,9 +45,10 @@ Examples:
   clusterctl status a -o json | jq -r '.clusters[].problems[]'
 
 Exit codes:
-  0  no problems; a service without backends is only a warning
+  0  no problems; a service without backends is only a warning while nobody calls it
   1  no cluster responded
   3  problems found
+  4  with --wait: there are still problems
   5  some clusters did not respond";
 
 /// Lines for problems of one kind in one cluster. A node that is down causes one for each of the others.
@@ -64,9 +71,21 @@ impl StatusArgs {
         let format = self.reading.output;
         let is_short = matches!(format, Format::Table | Format::Name);
         let request = if is_short { SUMMARY } else { GetStatusRequest::default() };
+        let has_problems =
+            |answers: &Answers| answers.clusters.iter().any(|cluster| !cluster.problems.is_empty());
+        if let Some(patience) = self.wait {
+            let answers = self.reading.wait_until(request, *patience, |answers| {
+                answers.unreachable.is_empty() && !has_problems(answers)
+            })?;
+            print_paged(&render(&answers, format)?)?;
+            return if answers.unreachable.is_empty() && !has_problems(&answers) {
+                Ok(ExitCode::SUCCESS)
+            } else {
+                Err(anyhow::anyhow!("problems are left after {patience}").context(TimedOut))
+            };
+        }
         self.reading.run(request, |answers| {
-            let has_problems = answers.clusters.iter().any(|cluster| !cluster.problems.is_empty());
-            Ok(Shown { text: render(answers, format)?, has_problems })
+            Ok(Shown { text: render(answers, format)?, has_problems: has_problems(answers) })
         })
     }
 }
@@ -80,18 +99,25 @@ fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
     if format == Format::Name {
         return Ok(clusters.iter().map(|cluster| escaped(&cluster.cluster)).collect::<Vec<_>>().join("\n"));
     }
-    let mut sections = vec![cluster_table(clusters)];
+    let mut sections = vec![cluster_table(clusters), links::pair_table(clusters)];
     if format == Format::Wide {
         sections.extend(details(answers)?);
     }
-    sections.push(section(&["DRAINED", "NEW CONNECTIONS", "FROM", "UNDO"], clusters, |cluster| {
-        traffic::drain_rows(clusters, cluster)
-    }));
+    sections.push(section(
+        &["DRAINED", "NEW CONNECTIONS", "OPEN", "FROM", "BY", "UNDO"],
+        clusters,
+        |cluster| traffic::drain_rows(clusters, cluster),
+    ));
     sections.push(section(&["CLIENTS IN", "SERVICE", "WEIGHTS"], clusters, traffic::weight_rows));
     sections.push(section(
         &["CLIENTS IN", "SERVICE", "NEW CONNECTIONS", "REASON"],
         clusters,
         traffic::failover_rows,
+    ));
+    sections.push(section(
+        &["CLIENTS IN", "SERVICE", "FAILED", "BAD TRIES", "EJECTED", "ACCEPTED BY"],
+        clusters,
+        traffic::error_rows,
     ));
     sections.push(problems(answers));
     sections.retain(|section| !section.is_empty());
@@ -108,7 +134,7 @@ fn details(answers: &Answers) -> anyhow::Result<Vec<String>> {
         nodes::listing(answers)?,
         peers::listing(answers)?,
         certs::listing(answers, seconds_since_1970())?,
-        services::list::listing(answers, true)?,
+        services::list::listing(answers, |_, _| true)?,
     ];
     let tables = lists.iter().map(|list| list.render(Format::Wide, &[]));
     std::iter::once(Ok(replicas)).chain(tables).collect()
@@ -152,21 +178,12 @@ fn cluster_row(cluster: &GetStatusResponse, now: i64) -> [String; 8] {
     ]
 }
 
-/// Such as `b 0.40 ms, c syncing`, or a count if there are many.
+/// The names of the peers, or a count if there are many. The table of pairs has their state.
 fn peer_cell(cluster: &GetStatusResponse) -> String {
-    let is_synced = |state: &str| state == "synced";
     if cluster.peers.len() > MAX_PEERS {
-        let synced = cluster.peers.iter().filter(|peer| is_synced(&peer.state)).count();
-        return format!("{synced}/{} synced", cluster.peers.len());
+        return format!("{} clusters", cluster.peers.len());
     }
-    list(cluster.peers.iter().map(|peer| {
-        let name = escaped(&peer.name);
-        if is_synced(&peer.state) {
-            format!("{name} {}", millis(peer.round_trip_micros))
-        } else {
-            Tone::Bad.paint(format!("{name} {}", escaped(&peer.state)))
-        }
-    }))
+    list(cluster.peers.iter().map(|peer| escaped(&peer.name)))
 }
 
 fn replica_row(cluster: &GetStatusResponse, replica: &ReplicaStatus) -> [String; 5] {
@@ -190,7 +207,13 @@ fn problems(answers: &Answers) -> String {
         let command = Tone::Command.paint("clusterctl services");
         format!("{} service {service} has no healthy backends: {command}", Mark::Warning)
     });
-    let warnings: Vec<_> = warnings.collect();
+    let mut warnings: Vec<_> = warnings.collect();
+    for cluster in &answers.clusters {
+        let name = escaped(&cluster.cluster);
+        let shown = cluster.warnings.iter().take(MAX_OF_A_KIND);
+        warnings
+            .extend(shown.map(|warning| format!("{} cluster {name}: {}", Mark::Warning, escaped(warning))));
+    }
     if lines.is_empty() {
         let checked = if warnings.is_empty() { "" } else { " in clusters, nodes and their connections" };
         lines.push(format!("{} no problems found{checked}{}", Mark::Good, next_step(&answers.clusters)));

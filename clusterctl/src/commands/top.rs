@@ -9,6 +9,7 @@ use landbridge_output::{Listing, Mark, eprintln, escaped};
 use serde::Serialize;
 
 use crate::client::traffic::{Latency, ServiceTraffic, by_service};
+use crate::commands::services::health::Health;
 use crate::commands::services::shares;
 use crate::terminal::cells::{list, millis};
 use crate::terminal::reading::{Answers, Question, Reading, SUMMARY};
@@ -16,10 +17,10 @@ use crate::terminal::reading::{Answers, Question, Reading, SUMMARY};
 /// The time that is measured.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Show how much services are called, with errors and latency
+/// Show how much services are called, with errors and connect times
 ///
-/// Counts new connections within the last 10 seconds, and those that would have been: calls without a backend, and dropped
-/// packets. The latency is the time from the first packet to the first response.
+/// Counts new connections within the last 10 seconds. FAILED are those that no backend has accepted, or that got no response to
+/// their data. The connect time ends with the first packet of the backend, also if its process hangs.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Top {
@@ -32,7 +33,7 @@ Examples:
   # Show the busiest services first, until Ctrl-C
   clusterctl top --watch
 
-  # Show which packets were dropped
+  # Show which tries were refused, and which packets were dropped
   clusterctl top -o wide";
 
 /// A service in the output for programs.
@@ -44,6 +45,7 @@ struct Row<'a> {
     #[serde(flatten)]
     traffic: &'a ServiceTraffic,
     latency: Latency,
+    health: &'a Health,
 }
 
 impl Top {
@@ -66,24 +68,44 @@ impl Top {
 fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     let mut rows = Listing::new(
         "ServiceTrafficList",
-        &["SERVICE", "CONNECTIONS/S", "DROPS/S", "P50", "P99", "SERVED BY"],
-        &["DROP REASONS"],
+        &[
+            "SERVICE",
+            "CONNECTIONS/S",
+            "OPEN",
+            "FAILED",
+            "EJECTED",
+            "DROPS/S",
+            "CONNECT P50",
+            "CONNECT P99",
+            "SERVED BY",
+        ],
+        &["BAD TRIES", "DROP REASONS"],
     );
     let period = Duration::from_millis(answers.traffic.interval_millis.into()).max(Duration::from_secs(1));
     #[expect(clippy::cast_precision_loss, reason = "only a few digits are shown")]
     let rate = |count: u64| format!("{:.1}", count as f64 / period.as_secs_f64());
-    let mut services: Vec<_> = by_service(&answers.traffic).into_iter().collect();
+    let (mut services, health) = (by_service(&answers.traffic), Health::by_service(&answers.clusters));
+    // Streams have no new connections.
+    for service in health.keys() {
+        services.entry(service.clone()).or_default();
+    }
+    let mut services: Vec<_> = services.into_iter().collect();
     services.sort_by_key(|(_, traffic)| Reverse(traffic.total()));
     for (service, traffic) in &services {
         let latency = traffic.latency();
-        let row = Row { service, period_seconds: period.as_secs_f64(), traffic, latency };
+        let health = &health.get(service).cloned().unwrap_or_default();
+        let row = Row { service, period_seconds: period.as_secs_f64(), traffic, latency, health };
         let cells = vec![
             escaped(service),
             rate(traffic.total()),
+            health.open_cell(),
+            health.failed_share(),
+            health.ejected_cell(),
             rate(traffic.drops.values().sum()),
             millis(latency.p50_micros),
             millis(latency.p99_micros),
             shares(&traffic.connections),
+            health.bad_tries(),
             list(traffic.drops.iter().map(|(reason, packets)| format!("{} {packets}", escaped(reason)))),
         ];
         rows.push(escaped(service), &row, cells)?;
@@ -120,7 +142,10 @@ mod tests {
         let lines: Vec<_> = text.lines().skip(1).map(|line| line.split("  ").map(str::trim)).collect();
         let cells = lines.into_iter().map(|line| line.filter(|cell| !cell.is_empty()).collect::<Vec<_>>());
         let cells: Vec<_> = cells.collect();
-        assert_eq!(cells[0], ["shop/cart", "10.0", "0.0", "1.54 ms", "1.54 ms", "a 90 %, b 10 %", "-"]);
-        assert_eq!(cells[1], ["shop/db", "0.0", "0.5", "-", "-", "-", "Policy denied 5"]);
+        assert_eq!(
+            cells[0],
+            ["shop/cart", "10.0", "0", "-", "-", "0.0", "1.54 ms", "1.54 ms", "a 90 %, b 10 %", "-", "-"]
+        );
+        assert_eq!(cells[1], ["shop/db", "0.0", "0", "-", "-", "0.5", "-", "-", "-", "-", "Policy denied 5"]);
     }
 }

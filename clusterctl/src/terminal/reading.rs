@@ -3,13 +3,14 @@
 pub(crate) mod calls;
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::future::join_all;
 use landbridge_api::admin::{GetStatusRequest, GetStatusResponse};
 use landbridge_api::traffic::WatchResponse;
 use landbridge_flows::TrafficTotals;
+use landbridge_kvstore_schema::NamespacedName;
 use landbridge_output::{
     Format, Listing, Mark, clear_screen, disable_pager, eprintln, escaped_lines, print_paged,
 };
@@ -139,6 +140,33 @@ impl Reading {
                 sleep(WATCH_INTERVAL).await;
             }
         })
+    }
+
+    /// Asks all clusters until `is_done`, or until `patience` has passed. Returns the last answers.
+    pub(crate) fn wait_until(
+        &self,
+        request: GetStatusRequest,
+        patience: Duration,
+        is_done: impl Fn(&Answers) -> bool,
+    ) -> anyhow::Result<Answers> {
+        let begin = Instant::now();
+        runtime()?.block_on(async {
+            loop {
+                let answers = self.asking.ask(request).await?;
+                if is_done(&answers) || begin.elapsed() >= patience {
+                    return Ok(answers);
+                }
+                sleep(WATCH_INTERVAL).await;
+            }
+        })
+    }
+
+    /// Takes the arguments of the form `NAMESPACE/NAME` that are no clusters.
+    pub(crate) fn take_services(&mut self) -> Vec<String> {
+        let Asking { clusters, contexts, .. } = &mut self.asking;
+        clusters
+            .extract_if(.., |name| name.parse::<NamespacedName>().is_ok() && contexts.find(name).is_err())
+            .collect()
     }
 
     /// [`Reading::run`] for a command that prints a list. `nothing` describes an empty one.

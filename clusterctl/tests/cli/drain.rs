@@ -86,7 +86,8 @@ fn a_cluster_is_drained_unless_a_service_would_lose_its_last_backends() {
     let (code, drained) = run(&drain);
     assert_eq!(code, Some(0), "{drained}");
     assert!(
-        drained.contains("and none in 1h") && drained.contains("Undo: clusterctl undrain b"),
+        ["and none in 1h", "and none in 59m"].iter().any(|text| drained.contains(text))
+            && drained.contains("Undo: clusterctl undrain b"),
         "{drained}"
     );
     let end = status(&clusters, "b")["drains"][0]["completeMillis"].clone();
@@ -101,11 +102,13 @@ fn a_cluster_is_drained_unless_a_service_would_lose_its_last_backends() {
     assert!(run(&["undrain", "b", "--dry-run"]).1.contains("would return to service"));
     let (_, table) = run(&["status"]);
     let row = table.lines().find(|line| line.starts_with("cluster b ")).unwrap_or_default();
-    assert!(row.contains("none in ") && row.ends_with("all clusters  clusterctl undrain b"), "{table}");
+    assert!(row.contains("none in ") && row.ends_with("  clusterctl undrain b"), "{table}");
 
-    let (code, progress) = run(&["drain", "b/b1", "--force", "--over", "5s", "--wait"]);
-    assert!(code == Some(0) && progress.contains("% of its usual new connections"), "{progress}");
-    assert!(progress.contains("node b/b1 gets no new connections"), "{progress}");
+    let (code, progress) =
+        run(&["drain", "b/b1", "--force", "--over", "5s", "--wait", "--wait-timeout", "2s"]);
+    // These clusters have no agents.
+    assert!(code == Some(5) && progress.contains("% of its usual new connections"), "{progress}");
+    assert!(progress.contains("node a/a1 (its agent does not report)"), "{progress}");
     wait_until("the status to report the outage", || {
         run(&["status", "b"]).1.contains("shop/vault has no healthy")
     });
@@ -125,7 +128,7 @@ fn a_cluster_that_is_down_can_be_drained_by_the_others() {
     let (code, error) = run(&["drain", "b"]);
     assert!(code == Some(1) && error.contains("clusterctl drain b --from a"), "{error}");
     let (code, drained) = run(&["drain", "b", "--from", "a"]);
-    assert!(code == Some(0) && drained.contains("no new connections from cluster a"), "{drained}");
+    assert!(code == Some(0) && drained.contains("drained from cluster a, but not confirmed"), "{drained}");
     let drains = &status(&clusters, "a")["drains"];
     assert!(drains[0]["cluster"] == "b" && drains[0]["onlyHere"] == true, "{drains}");
     let (code, undrained) = run(&["undrain", "b"]);

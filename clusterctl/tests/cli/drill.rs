@@ -24,7 +24,11 @@ fn start(user: &Playground, fault: &[&str]) -> Background {
     ];
     let mut drill = user.start(&[&long[..], fault].concat());
     wait_until("the fault", || {
-        assert!(drill.process.try_wait().unwrap().is_none(), "{}", drill.output());
+        if drill.process.try_wait().unwrap().is_some() {
+            // Several short faults make a path count as lossy for a while.
+            assert!(drill.output().contains("no call went to cluster b"), "{}", drill.output());
+            drill = user.start(&[&long[..], fault].concat());
+        }
         drill.output().contains("fault on")
     });
     drill
@@ -90,6 +94,13 @@ fn a_drill_measures_a_failover_and_always_ends_its_fault() {
     assert_eq!(drill.process.wait().unwrap().code(), Some(130));
     assert!(is_over(&user));
     wait_until("status to show its end", || !is_in_status());
+
+    // Others can end it, too.
+    let mut drill = start(&user, &["--remove-backends=b"]);
+    wait_until("cluster a to answer alone", || !answering(&user).contains("by b"));
+    assert_eq!(user.run(&["drill", "stop"]).0, 0);
+    assert!(!wait_until("the drill to end", || drill.process.try_wait().unwrap()).success());
+    assert!(is_over(&user));
 
     // If the program dies, its lease ends the fault.
     drop(start(&user, &["--kill=b"]));
@@ -182,7 +193,7 @@ fn refusals(user: &Playground) {
         (&["--service", "shop/cart"], 2, "--kill"),
         (&["--kill", "b", "--service", "shop/car"], 1, "global services are shop/cart, shop/db"),
         (&["--kill", "x", "--service", "shop/cart"], 1, "known are a, b"),
-        (&["--store-leader", "a", "--service", "shop/cart"], 6, "would stop without its leader"),
+        (&["--store-leader", "a", "--service", "shop/cart"], 1, "has a single member"),
     ] {
         let (code, error) = run(args);
         assert!(code == expected_code && error.contains(expected), "{args:?}: {code} {error}");

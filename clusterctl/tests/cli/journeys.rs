@@ -121,6 +121,7 @@ fn without_numbers(text: &str) -> String {
     let text = Regex::new(r"\b\d\d answered|\b\d+\.\d+ to").unwrap().replace_all(&text, "N");
     let text = Regex::new(r"\b\d+ %").unwrap().replace_all(&text, "N %");
     let text = Regex::new(r"\b20\d\d-\d\d-\d\d\b").unwrap().replace_all(&text, "DATE");
+    let text = Regex::new(r"\S+@\S+, (just now|.+ ago)").unwrap().replace_all(&text, "AUTHOR");
     let text = Regex::new(r"  +").unwrap().replace_all(&text, "  ");
     Regex::new(r" +\n").unwrap().replace_all(&text, "\n").into_owned()
 }
@@ -144,7 +145,7 @@ fn the_first_minutes() {
     user.expect_soon(&["services"], 0, SERVICES);
     user.expect_soon(&["demo", "requests"], 0, REQUESTS);
 
-    user.expect(&["drain", "b"], 0, DRAIN);
+    user.expect(&["drain", "b", "--wait"], 0, DRAIN);
     until_b_gets_no_requests(&user);
     user.expect_soon(&["status"], 0, DRAINED);
     user.expect(&["undrain", "b"], 0, "✓ cluster b is in service again");
@@ -184,7 +185,7 @@ fn the_first_minutes() {
     assert!(code == 5 && text.contains("cluster b did not respond within 5s"), "{text}");
     assert!(text.contains("a 2/2, b 2"), "{text}");
     let (code, text) = user.run(&["drain", "b", "--from", "a", "--force", "--timeout", "1m"]);
-    assert!(code == 0 && text.contains("no new connections from cluster a"), "{text}");
+    assert!(code == 0 && text.contains("drained from cluster a, but not confirmed by node a/a2"), "{text}");
     a_report_has_the_clusters_that_respond(&user);
 }
 
@@ -289,15 +290,18 @@ connected a and b in N s";
 
 const CONNECTED: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  ok  2/2  4  b N ms  2  N days  0.1.0
-b  ok  2/2  4  a N ms  2  N days  0.1.0
+a  ok  2/2  4  b  2  N days  0.1.0
+b  ok  2/2  4  a  2  N days  0.1.0
+
+CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS
+a - b  ok  N ms  N %  synced
 
 ✓ no problems found";
 
 const SERVICES: &str = "
-SERVICE  EXPORTED BY  IMPORTED BY  HEALTHY BACKENDS  WEIGHTS  TRAFFIC
-shop/cart  a, b  a, b  a 2/2, b 2/2  -  a N %, b N %
-shop/db  a, b  a, b  a 1/1, b 1/1  -  a N %, b N %";
+SERVICE  EXPORTED BY  IMPORTED BY  HEALTHY BACKENDS  WEIGHTS  TRAFFIC  FAILED  OPEN
+shop/cart  a, b  a, b  a 2/2, b 2/2  -  a N %, b N %  N %  0
+shop/db  a, b  a, b  a 1/1, b 1/1  -  a N %, b N %  N %  0";
 
 const REQUESTS: &str = "
 FROM  TO  REQUESTS
@@ -310,16 +314,19 @@ a/web-1  shop/cart  100 answered by a
 b/web-1  shop/cart  100 answered by a";
 
 const DRAIN: &str = "
-✓ cluster b gets no new connections
+✓ cluster b gets no new connections: all nodes have confirmed
   Progress: clusterctl status  Undo: clusterctl undrain b";
 
 const DRAINED: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  ok  2/2  4  b N ms  2  N days  0.1.0
-b  ok  2/2  4  a N ms  2  N days  0.1.0
+a  ok  2/2  4  b  2  N days  0.1.0
+b  ok  2/2  4  a  2  N days  0.1.0
 
-DRAINED  NEW CONNECTIONS  FROM  UNDO
-cluster b  none  all clusters  clusterctl undrain b
+CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS
+a - b  ok  N ms  N %  synced
+
+DRAINED  NEW CONNECTIONS  OPEN  FROM  BY  UNDO
+cluster b  none  none  all clusters  AUTHOR  clusterctl undrain b
 
 ✓ no problems found";
 
@@ -334,7 +341,10 @@ a  peer b  DATE  N days  automatic";
 
 const WITHOUT_AGENT: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  1 problem  1/2  2  b N ms  2  N days  0.1.0
+a  1 problem  1/2  2  b  2  N days  0.1.0
+
+CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS
+a - b  ok  N ms  N %  synced
 
 ✗ cluster a: node a2: its agent does not report; check that it runs and can reach the store
   clusterctl explain M0302";
@@ -368,7 +378,7 @@ fn two_administrators_connect_their_clusters_and_publish_a_service() {
     user.mistakes_in_a_file();
 
     user.expect_soon(&["services", "--at-risk"], 0, "✓ no service depends on a single cluster or node");
-    user.expect(&["drain", "b", "--service", "shop/db"], 0, DRAIN_DB);
+    user.expect(&["drain", "b", "--service", "shop/db", "--wait"], 0, DRAIN_DB);
     user.expect_soon(&["services", "--at-risk"], 3, AT_RISK);
     let (code, text) = user.run(&["services", "publish", "shop/web"]);
     assert!(code == 0 && text.matches("shop/web is global in cluster").count() == 2, "{text}");
@@ -424,7 +434,7 @@ const LINTED: &str = "
 ✓ 1 policy in cluster b: no mistakes found";
 
 const DRAIN_DB: &str = "
-✓ service shop/db in cluster b gets no new connections
+✓ service shop/db in cluster b gets no new connections: all nodes have confirmed
   Progress: clusterctl status  Undo: clusterctl undrain b --service shop/db";
 
 const AT_RISK: &str = "

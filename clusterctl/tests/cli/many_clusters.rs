@@ -91,7 +91,7 @@ fn the_status_of_250_clusters_is_fast_and_needs_little_memory() {
     let memory = fs::read_to_string(format!("/proc/{}/status", process.id())).unwrap();
     process.kill().unwrap();
     process.wait().unwrap();
-    lines.retain(|line| line.contains("249/249 synced"));
+    lines.retain(|line| line.contains("249 clusters"));
     assert_eq!(lines.len(), CLUSTERS);
     let peak = memory.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     let kilobytes: u64 = peak.trim().trim_end_matches(" kB").parse().unwrap();

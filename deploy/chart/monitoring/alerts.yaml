@@ -27,6 +27,38 @@ groups:
           summary: "{{ $value }} nodes of cluster {{ $labels.to_cluster }} do not respond to a node of cluster {{ $labels.cluster }}"
           command: clusterctl check
           runbook: docs/alerts.md#landbridgenodeunreachable
+      - alert: LandbridgePathDegraded
+        expr: max by (cluster, to_cluster) (landbridge_agent_degraded_nodes) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Paths from cluster {{ $labels.cluster }} to cluster {{ $labels.to_cluster }} are lossy or slow
+          command: clusterctl status
+          runbook: docs/alerts.md#landbridgepathdegraded
+      - alert: LandbridgeServiceErrors
+        expr: max by (cluster, called_service) (landbridge_agent_service_failing) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Many connections from cluster {{ $labels.cluster }} to {{ $labels.called_service }} are refused or not answered
+          command: clusterctl services {{ $labels.called_service }} -o wide
+          runbook: docs/alerts.md#landbridgeserviceerrors
+      - alert: LandbridgeBackendEjected
+        expr: max by (cluster, called_service) (landbridge_agent_service_ejected_backends) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Clients in cluster {{ $labels.cluster }} avoid {{ $value }} ready backends of {{ $labels.called_service }}
+          command: clusterctl status
+          runbook: docs/alerts.md#landbridgebackendejected
+      - alert: LandbridgeDrainForgotten
+        expr: max by (cluster, peer, part) (landbridge_drain_age_seconds) > 86400
+        for: 5m
+        labels: {severity: info}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has drained {{ $labels.peer }} {{ $labels.part }} for {{ $value | humanizeDuration }}
+          command: clusterctl status
+          runbook: docs/alerts.md#landbridgedrainforgotten
       - alert: LandbridgeServiceWithoutBackends
         expr: max by (cluster, global_service) (landbridge_agent_service_without_backends) > 0
         for: 1m
@@ -149,7 +181,7 @@ groups:
         # Policies drop on purpose, and scans of closed ports are not a fault.
         expr: >-
           sum by (cluster, instance, reason)
-          (rate(cilium_drop_count_total{job="landbridge-agent", reason!~"Policy denied.*"}[5m])) > 10
+          (rate(cilium_drop_count_total{job="landbridge-agent", reason!~"Policy denied.*|Connection goes to.*"}[5m])) > 10
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -78,6 +78,7 @@ spec:
             {{- else }}
             - {name: LANDBRIDGE_AGENT_UPLINK, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- end }}
+            - {name: LANDBRIDGE_AGENT_MAX_ROUND_TRIP, value: {{ quote .Values.maxRoundTrip }}}
             {{- with .Values.MTU }}
             - {name: LANDBRIDGE_AGENT_MTU, value: {{ quote . }}}
             {{- end }}

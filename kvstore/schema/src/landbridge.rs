@@ -10,6 +10,7 @@
 //! landbridge/shared/certificates/<cluster>         text            certificate that was signed for a peer
 //! landbridge/shared/used-cas/<peer>                text            CA of a peer that this cluster uses
 //! landbridge/shared/drains                         Drains          parts of the cluster that are out of service
+//! landbridge/shared/clients/<peer>                 ClientView      what the drains of a peer mean for this cluster
 //! landbridge/local/peer-drains/<peer>              Drains          copy of the peer's record
 //! landbridge/shared/wanted-labels                  WantedLabels    labels of other clusters' pods that policies need
 //! landbridge/local/peer-wanted-labels/<peer>       WantedLabels    copy of the peer's record
@@ -54,20 +55,25 @@ pub use config::{
     requested_peer_key_key, requested_peer_keys_prefix, service_address_key, service_address_prefix,
 };
 pub use health::{
-    DropCount, FailoverReport, MapUsage, NodeReport, PathCounts, PathReport, Validity, agent_certificate_key,
+    AppliedDrains, ConnectErrors, DrainedConnections, DropCount, Ejection, EjectionCause, FailoverReport,
+    MapUsage, NodeReport, PathCounts, PathFault, PathReport, ServiceReport, Validity, agent_certificate_key,
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
     Affinity, BalanceAlgorithm, ClientKey, Entity, ExternalAccess, Failover, HostPort, IcmpType,
     LabelExpression, LabelKey, LabelOperator, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod,
-    LocalPort, LocalService, NODE_PORTS, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, RateLimits,
-    Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, count_backends,
+    LocalPort, LocalService, NODE_PORTS, PassiveHealth, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName,
+    RateLimits, Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, count_backends,
+    stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,
     used_ca_key,
 };
-pub use traffic::{ClientTraffic, Drains, Ramp, TrafficRecords, is_local_traffic_key};
+pub use traffic::{
+    ClientTraffic, ClientView, DrainNote, DrainedPart, Drains, Proposal, Ramp, TrafficRecords,
+    is_local_traffic_key,
+};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -43,17 +43,19 @@ pub use cilium::{
 pub use cluster::{ClusterId, ClusterName, InvalidClusterId, InvalidClusterName, MaxClusters, Origin};
 pub use excerpt::Excerpt;
 pub use landbridge::{
-    Affinity, Area, BalanceAlgorithm, ClientKey, ClientTraffic, Drains, DropCount, Entity, ExternalAccess,
-    Failover, FailoverReport, FlowRelay, Grantee, HostPort, IcmpType, Invite, LabelExpression, LabelKey,
-    LabelOperator, LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod,
-    LocalPort, LocalService, MapUsage, NODE_PORTS, NodeReport, PUBLISHER_LOCK, PathCounts, PathReport, Peer,
-    Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Ramp, RateLimits, Selector, ServiceCidrs,
-    ServiceName, SharedFacts, StoreEndpoints, TopologyHints, TrafficPolicy, TrafficRecords, Validity,
-    WantedLabels, agent_certificate_key, certificate_authority_key, certificate_request_key, count_backends,
+    Affinity, AppliedDrains, Area, BalanceAlgorithm, ClientKey, ClientTraffic, ClientView, ConnectErrors,
+    DrainNote, DrainedConnections, DrainedPart, Drains, DropCount, Ejection, EjectionCause, Entity,
+    ExternalAccess, Failover, FailoverReport, FlowRelay, Grantee, HostPort, IcmpType, Invite,
+    LabelExpression, LabelKey, LabelOperator, LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalBackend,
+    LocalBackendPort, LocalPod, LocalPort, LocalService, MapUsage, NODE_PORTS, NodeReport, PUBLISHER_LOCK,
+    PassiveHealth, PathCounts, PathFault, PathReport, Peer, Policy, PolicyPeer, PolicyPort, PolicyRule,
+    PortName, Proposal, Ramp, RateLimits, Selector, ServiceCidrs, ServiceName, ServiceReport, SharedFacts,
+    StoreEndpoints, TopologyHints, TrafficPolicy, TrafficRecords, Validity, WantedLabels,
+    agent_certificate_key, certificate_authority_key, certificate_request_key, count_backends,
     is_local_traffic_key, load_balancer_ips_key, load_balancer_ips_prefix, node_port_key, node_port_prefix,
     peer_key_key, peer_keys_prefix, pod_cidr_key, pod_cidr_prefix, requested_peer_key_key,
     requested_peer_keys_prefix, service_address_key, service_address_prefix, signed_certificate_key,
-    used_ca_key,
+    stopped_fault_key, used_ca_key,
 };
 pub use name::{InvalidName, NamespacedName, ObjectName};
 pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix};

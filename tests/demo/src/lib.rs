@@ -10,6 +10,7 @@ mod load;
 mod manifests;
 mod map;
 mod mesh;
+mod outage;
 mod playground;
 mod requests;
 mod serve;
@@ -24,6 +25,7 @@ use landbridge_output::OutputArgs;
 
 pub use crate::map::Map;
 pub use crate::mesh::{Load, Mesh, WEB_PORT};
+pub use crate::outage::Outage;
 pub use crate::requests::{Answer, Request, Requests};
 
 /// Try Landbridge on this machine, without Kubernetes

@@ -54,10 +54,14 @@ impl Mesh {
     /// # Errors
     /// If a program is missing, or does not start; with the end of its log.
     pub fn start(name: LabName, manifests: Option<&Path>) -> anyhow::Result<Self> {
+        Self::start_build(name, manifests, Programs::beside_this()?)
+    }
+
+    fn start_build(name: LabName, manifests: Option<&Path>, programs: Programs) -> anyhow::Result<Self> {
         let mut spec = LabSpec::new(name).with_clusters(2, 2, PODS_PER_NODE).with_pods(PodWiring::Unwired);
         // Its apiserver has three replicas.
         spec.clusters[0].nodes = 3;
-        Self::start_with(spec, |folder| match manifests {
+        Self::start_with(spec, programs, |folder| match manifests {
             Some(manifests) => Ok(manifests.to_owned()),
             None => manifests::unpack(folder),
         })
@@ -66,9 +70,9 @@ impl Mesh {
     /// Starts both clusters in a lab. `unpack` returns the folder with their manifests, and may write them to a new folder.
     pub(crate) fn start_with(
         spec: LabSpec,
+        programs: Programs,
         unpack: impl FnOnce(&Path) -> anyhow::Result<PathBuf>,
     ) -> anyhow::Result<Self> {
-        let programs = Programs::beside_this()?;
         let lab = Lab::start(spec)?;
         let manifests = unpack(&lab.data().join("deploy"))?;
         let (a, b) = std::thread::scope(|scope| {
@@ -114,7 +118,15 @@ impl Mesh {
     /// # Errors
     /// As [`Mesh::start`], or if `clusterctl connect` fails; with its output and the ends of all logs.
     pub fn start_connected(name: LabName) -> anyhow::Result<Self> {
-        let mesh = Self::start(name, None)?;
+        Self::start_connected_with(name, Programs::beside_this()?)
+    }
+
+    /// [`Mesh::start_connected`] with the programs of another build.
+    ///
+    /// # Errors
+    /// As [`Mesh::start_connected`].
+    pub fn start_connected_with(name: LabName, programs: Programs) -> anyhow::Result<Self> {
+        let mesh = Self::start_build(name, None, programs)?;
         let output = mesh.clusterctl(&["connect", "a", "b"])?.output()?;
         let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         ensure!(output.status.success(), "{}\n{}", text.concat(), mesh.log_tails());
@@ -218,8 +230,17 @@ impl Mesh {
     /// # Errors
     /// If the client cannot be started.
     pub fn start_load(&self, from: &Host, target: SocketAddr) -> anyhow::Result<Load> {
+        self.start_load_at(from, target, 50)
+    }
+
+    /// [`Mesh::start_load`] with this many requests a second.
+    ///
+    /// # Errors
+    /// If the client cannot be started.
+    pub fn start_load_at(&self, from: &Host, target: SocketAddr, rate: u16) -> anyhow::Result<Load> {
         let mut command = from.command(self.programs.clusterctl())?;
-        command.args(["demo", "load", &target.to_string()]);
+        let interval = humantime::format_duration(Duration::from_secs(1) / u32::from(rate.max(1)));
+        command.args(["demo", "load", &target.to_string(), "--interval", &interval.to_string()]);
         Ok(Load::new(from.spawn("load", command)?))
     }
 

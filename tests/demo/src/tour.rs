@@ -28,8 +28,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Start two clusters, show what Landbridge does, and clean up
 ///
-/// Connects the clusters, sends requests between their pods, enforces a policy across them, and lets one
-/// cluster after the other fail under load. Takes about half a minute. Ctrl-C removes everything at any time.
+/// Connects the clusters, sends requests between their pods, enforces a policy across them, lets one
+/// cluster after the other fail under load, and then the link between them. Takes about a minute. Ctrl-C removes everything at any time.
 #[derive(Args)]
 pub(crate) struct Run {
     /// Folder with your own manifests, in the subfolders `a` and `b` [default: those of deploy/demo]

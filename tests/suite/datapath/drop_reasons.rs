@@ -15,7 +15,7 @@ use landbridge_bpf_verdict::conntrack::new_entry;
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{SIZES, identity_of, one_node, open_datapath};
-use super::packets::{self, ACK, DONT_FRAGMENT, FIN, GRE, ICMP, ICMP6, Ip, ROUTING, SYN, TCP, UDP};
+use super::packets::{self, ACK, DONT_FRAGMENT, FIN, GRE, ICMP, ICMP6, Ip, ROUTING, RST, SYN, TCP, UDP};
 use super::services::run_client;
 use super::trial;
 
@@ -223,6 +223,28 @@ fn drop_for_services(seen: &mut Seen) {
     seen.from_overlay(&trial, &answer, identity_of(2, 300), Reason::SERVICE_FLOW_EXPIRED);
 }
 
+/// Reasons that concern the tries of a connection.
+fn drop_for_tries(seen: &mut Seen) {
+    let mut trial = node(Build::Trial(None));
+    let port = 443u16.to_be_bytes();
+    let backends = [443u16, 444].map(|port| Backend::new(FAR.into(), port.to_be_bytes(), 2));
+    let key = ServiceKey { address: SERVICE.into(), port, protocol: TCP, scope: ServiceKey::INTERNAL };
+    let settings = ServiceSettings { tries: 2, ..ServiceSettings::default() };
+    trial.maps.services().set(key, settings, &backends).unwrap();
+    seen.from_pod(&trial, &segment(POD, SERVICE), Reason::FORWARDED, OUT);
+    let flows = trial.maps.service_flows().entries().unwrap();
+    let chosen = flows.values().find(|flow| flow.address == FAR.into()).unwrap().port;
+    let mut refusal = packets::tcp(u16::from_be_bytes(chosen), 40_000, RST | ACK, b"");
+    // It acknowledges the SYN.
+    refusal[11] = 2;
+    seen.from_overlay(
+        &trial,
+        &Ip::new(FAR, POD, TCP).frame(&refusal),
+        identity_of(2, 300),
+        Reason::TRIED_ELSEWHERE,
+    );
+}
+
 /// A service without allowed external sources.
 fn drop_for_restricted_services(seen: &mut Seen) {
     let mut trial = node(Build::Released);
@@ -303,6 +325,7 @@ fn every_drop_reason_occurs() {
     drop_in_from_pod(&mut seen);
     drop_in_from_overlay(&mut seen);
     drop_for_services(&mut seen);
+    drop_for_tries(&mut seen);
     drop_for_restricted_services(&mut seen);
     drop_for_missing_tail_calls(&mut seen);
     drop_for_refused_writes(&mut seen);
@@ -319,6 +342,8 @@ fn every_drop_reason_occurs() {
     assert_eq!(run_client(&host, &format!("connect {service}:80")), "ConnectionRefused");
     assert_eq!(datapath.count(Reason::NO_SERVICE_BACKEND, OUT).unwrap().packets, 1);
     seen.0.insert(Reason::NO_SERVICE_BACKEND);
+    // It needs allowances; see `second_tries`.
+    seen.0.insert(Reason::CONNECTION_LIMIT);
 
     let unseen: Vec<&str> =
         Reason::ALL.iter().filter(|reason| !seen.0.contains(reason)).map(|reason| reason.name()).collect();

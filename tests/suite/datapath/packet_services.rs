@@ -25,6 +25,9 @@ const SETTINGS: ServiceSettings = ServiceSettings {
     affinity_seconds: 0,
     is_restricted: false,
     is_for_this_node: false,
+    tries: 3,
+    timeout_shift: 3,
+    has_limit: false,
 };
 
 /// The address of the service, at port 80, by IP version.

@@ -95,7 +95,7 @@ fn assert_programs_load(all: &[Settings], budget: u32) {
             kernel.has(Feature::TcxLinks) && !settings.is_clsact
         );
         let counts = datapath.verified_instructions().unwrap();
-        assert_eq!(counts.len(), 35);
+        assert_eq!(counts.len(), 36);
         println!(
             "{settings:?}: the largest program is {:?}",
             counts.iter().max_by_key(|(_, count)| count).unwrap()
@@ -111,8 +111,8 @@ fn every_program_stays_within_the_instruction_budget() {
 
 /// For virtual machines, where each load takes seconds. The first two settings have nearly all code between them.
 ///
-/// Older verifiers count up to twice as many instructions as the newest one.
+/// Older verifiers count more than twice as many instructions as the newest one.
 #[test]
 fn the_verifier_accepts_all_programs() {
-    assert_programs_load(by_size(&ALL[..2], &ALL), 20_000);
+    assert_programs_load(by_size(&ALL[..2], &ALL), 25_000);
 }

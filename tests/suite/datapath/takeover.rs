@@ -148,7 +148,7 @@ fn a_new_process_completes_an_interrupted_start() {
     let (host, pod, own) = (a.host.clone(), a.pods[0].clone(), a.options.clone());
     drop(a);
     let all = links(&own.pins);
-    assert_eq!(all.len(), 15);
+    assert_eq!(all.len(), 16);
     let near = udp(&pod.host, pod.address);
     let far = udp(&b.pods[0].host, b.pods[0].address);
     let go_on = || {
@@ -184,10 +184,10 @@ fn a_new_process_completes_an_interrupted_start() {
     let moved = landbridge_bpf_loader::DatapathOptions { cgroup: cgroup.clone(), ..own.clone() };
     drop(host.inside(|| Datapath::open(&moved)).unwrap().unwrap());
     let after = links(&own.pins);
-    assert_eq!(after.len(), 15, "the old links are removed: {after:?}");
+    assert_eq!(after.len(), 16, "the old links are removed: {after:?}");
     let of_overlay = version_folder("".as_ref()).join(format!("overlay/lb_vxlan@{index}/from_overlay"));
     assert!(after.contains(&of_overlay), "{after:?}");
     std::fs::remove_dir(&cgroup).unwrap();
     go_on();
-    assert_eq!(links(&own.pins).iter().filter(|link| all.contains(*link)).count(), 13);
+    assert_eq!(links(&own.pins).iter().filter(|link| all.contains(*link)).count(), 14);
 }

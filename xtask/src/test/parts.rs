@@ -63,7 +63,11 @@ const PARTS: &[Part] = &[
         "kernels",
         Level::Full,
         &[guest(LINUX_6_1)],
-        &["kernels::packets_pass_on_6_1", "kernels::the_check_names_what_a_node_lacks_on_6_1"],
+        &[
+            "kernels::packets_pass_on_6_1",
+            "kernels::second_tries_work_on_6_1",
+            "kernels::the_check_names_what_a_node_lacks_on_6_1",
+        ],
     ),
     part("kernels", Level::Full, &[guest(LINUX_6_12)], &["kernels::packets_pass_on_6_12"]),
     part("kernels", Level::Full, &[guest(LINUX_6_18)], &["kernels::programs_load_on_6_18"]),
@@ -106,6 +110,15 @@ const PARTS: &[Part] = &[
         ],
     )
     .with_root(),
+    part(
+        "outages",
+        Level::Full,
+        &[],
+        &[
+            "outages::a_drain_succeeds_only_if_all_clients_have_left",
+            "outages::status_agrees_with_clients_in_each_outage",
+        ],
+    ),
     part(
         "prometheus",
         Level::Full,

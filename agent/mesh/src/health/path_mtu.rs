@@ -50,11 +50,20 @@ pub(super) struct PathMtu {
     lost: u8,
     /// Whether packets of the full size were lost again after the search. On a lossy path, they were lost by chance.
     is_confirmed: bool,
+    /// Whether a packet of the full size was ever answered.
+    has_passed: bool,
 }
 
 impl PathMtu {
     pub(super) const fn new(full: u16) -> Self {
-        Self { full, works: SMALLEST, fails: full.saturating_add(1), lost: 0, is_confirmed: false }
+        Self {
+            full,
+            works: SMALLEST,
+            fails: full.saturating_add(1),
+            lost: 0,
+            is_confirmed: false,
+            has_passed: false,
+        }
     }
 
     /// The size of the next probe. If the result is known, it is the full size again, in case the path has changed.
@@ -69,7 +78,7 @@ impl PathMtu {
     pub(super) fn on_reply(&mut self, len: u16) {
         self.lost = 0;
         if len == self.full {
-            *self = Self::new(self.full);
+            *self = Self { has_passed: true, ..Self::new(self.full) };
         } else {
             self.works = self.works.max(len);
         }
@@ -88,6 +97,10 @@ impl PathMtu {
     /// The largest packet that the path forwards, if it is smaller than it should be.
     pub(super) const fn limit(self) -> Option<u16> {
         if self.is_confirmed { Some(self.works) } else { None }
+    }
+
+    pub(super) const fn is_known(self) -> bool {
+        self.has_passed || self.is_confirmed
     }
 
     const fn has_ended(self) -> bool {

@@ -3,6 +3,9 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use landbridge_kvstore_schema::PathFault;
+
+use super::history::History;
 use super::path_mtu::PathMtu;
 use super::roles::Role;
 use super::{HealthOptions, NodePath};
@@ -23,8 +26,9 @@ pub(super) struct Target {
     next_probe: Option<Instant>,
     last_probe: Option<Instant>,
     next_sequence: u16,
-    /// Probes without a reply: sequence number and time, oldest first.
-    pending: Vec<(u16, Instant)>,
+    /// Probes without a reply: sequence number, time and number in `history`, oldest first.
+    pending: Vec<(u16, Instant, Option<u32>)>,
+    history: History,
     last_reply: Option<Instant>,
     /// Since when a reply is expected: the time of the last one, or of the first probe after a pause.
     silent_since: Instant,
@@ -63,7 +67,7 @@ pub(super) enum Change {
 }
 
 impl Target {
-    pub(super) const fn new(address: IpAddr, first_probe: Instant, options: &HealthOptions) -> Self {
+    pub(super) fn new(address: IpAddr, first_probe: Instant, options: &HealthOptions) -> Self {
         Self {
             address,
             role: Role::Swept,
@@ -73,6 +77,7 @@ impl Target {
             last_probe: None,
             next_sequence: 0,
             pending: Vec::new(),
+            history: History::default(),
             last_reply: None,
             silent_since: first_probe,
             lost: 0,
@@ -108,7 +113,17 @@ impl Target {
     }
 
     pub(super) fn path(&self) -> NodePath {
-        NodePath { reachable: self.is_reachable(), round_trip: self.round_trip, mtu: self.mtu.limit() }
+        let faults = [(self.history.is_lossy(), PathFault::Lossy), (self.history.is_slow(), PathFault::Slow)];
+        NodePath {
+            reachable: self.is_reachable(),
+            round_trip: self.round_trip,
+            mtu: self.mtu.limit(),
+            has_known_mtu: self.mtu.is_known(),
+            delay: self.history.delay(),
+            loss_percent: self.history.loss_percent(),
+            fault: faults.into_iter().find_map(|(has, fault)| has.then_some(fault)),
+            is_watched: self.role != Role::Swept,
+        }
     }
 
     pub(super) fn set_address(&mut self, address: IpAddr, now: Instant) {
@@ -187,7 +202,8 @@ impl Target {
         if self.pending.len() == MAX_PENDING {
             self.pending.remove(0);
         }
-        self.pending.push((sequence, now));
+        let is_sized = sequence.is_multiple_of(SIZED_PROBES);
+        self.pending.push((sequence, now, (!is_sized).then(|| self.history.on_probe())));
         if self.last_probe.replace(now).is_none() {
             self.silent_since = now;
         }
@@ -199,7 +215,7 @@ impl Target {
         let is_in_doubt = (self.lost >= 2 || self.is_suspect) && self.state != State::Unreachable;
         let interval = if is_in_doubt { options.fast_interval() } else { options.interval };
         self.next_probe = self.needs_probes(now, options).then_some(now + interval);
-        Some((sequence, sequence.is_multiple_of(SIZED_PROBES).then(|| self.send_sized(now, sequence))))
+        Some((sequence, is_sized.then(|| self.send_sized(now, sequence))))
     }
 
     /// Whether the target is watched, or its state is about to change.
@@ -220,6 +236,9 @@ impl Target {
         if let Some((_, len, sent_at)) = self.sized
             // Otherwise the node itself may be gone.
             && self.last_reply.is_some_and(|reply| reply > sent_at)
+            // Otherwise its size may not be the reason.
+            && self.history.loss_percent() == 0
+            && !self.history.is_lossy()
         {
             self.mtu.on_loss(len);
         }
@@ -235,9 +254,10 @@ impl Target {
         sequence: u16,
         options: &HealthOptions,
     ) -> Option<Change> {
-        let index = self.pending.iter().position(|(sent, _)| *sent == sequence)?;
+        let index = self.pending.iter().position(|(sent, ..)| *sent == sequence)?;
         // Earlier probes stay pending, because their replies may still arrive.
-        let (_, sent_at) = self.pending.remove(index);
+        let (_, sent_at, number) = self.pending.remove(index);
+        self.history.on_reply(number, now.saturating_duration_since(sent_at), options.max_round_trip);
         if let Some((_, len, _)) = self.sized.take_if(|(sized, ..)| *sized == sequence) {
             self.mtu.on_reply(len);
         }

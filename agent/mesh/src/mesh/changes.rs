@@ -8,8 +8,8 @@
 //! | identity that no rule of this node selects, and no pod of this node has | nothing |
 //! | other identity, policy, or pod of this node | the rules of this node |
 //! | other node | its entries, its pods, the services with backends there, and the rules of this node |
-//! | reachable nodes of another cluster | the services that it exports |
-//! | other service, host port, shares of traffic, reachable nodes of this cluster | all services |
+//! | paths to the nodes of another cluster | the services that it exports |
+//! | other service, host port, shares of traffic, paths within this cluster | all services |
 //! | this node, configuration of a cluster, service CIDRs, announced addresses, record about a range of addresses | everything |
 //!
 //! If a node or cluster IP has an address that a further node claims, the owners of all nodes' addresses are found again.
@@ -19,12 +19,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    ClusterName, IpPrefix, LocalPod, LocalService, NamespacedName, NumericIdentity, RecordName,
+    ClusterName, IpPrefix, LocalPod, LocalService, NamespacedName, NumericIdentity, PathFault, RecordName,
 };
 
 use super::Mesh;
 use crate::nodes::ipcache::{is_single, node_of};
-use crate::{NodeRef, Reachability};
+use crate::{NodeRef, PathQuality, Reachability};
 
 /// What has changed since the last pass.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +48,7 @@ pub(super) struct Changes {
 pub(super) struct BackendNode {
     is_this: bool,
     is_reachable: bool,
+    fault: Option<PathFault>,
     /// Share of new connections, see [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL).
     share: u32,
 }
@@ -81,11 +82,27 @@ impl Mesh {
 
     /// Marks services for the next pass if the reachability of a node has changed. See the table of this module.
     pub(super) fn note_reachability(&mut self, next: &Reachability) {
-        let Some(changes) = &mut self.changes else { return };
         let nodes = self.reachability.unreachable.symmetric_difference(&next.unreachable);
-        let clusters: BTreeSet<&ClusterName> = nodes.map(|node| &node.cluster).collect();
+        self.note_paths(&nodes.map(|node| node.cluster.clone()).collect());
+    }
+
+    /// The same if paths have become better or worse.
+    pub(super) fn note_quality(&mut self, next: &PathQuality) {
+        let before = &self.quality;
+        let nodes = before.degraded.keys().chain(next.degraded.keys());
+        let nodes = nodes.filter(|node| before.degraded.get(node) != next.degraded.get(node));
+        let state = |of: &PathQuality, cluster| (of.is_proven(cluster), of.timeout_shift(cluster));
+        let clusters = self
+            .clusters()
+            .map(|(cluster, _)| cluster)
+            .filter(|cluster| state(before, cluster) != state(next, cluster));
+        self.note_paths(&nodes.map(|node| &node.cluster).chain(clusters).cloned().collect());
+    }
+
+    fn note_paths(&mut self, clusters: &BTreeSet<ClusterName>) {
+        let Some(changes) = &mut self.changes else { return };
         changes.all_services |= clusters.contains(&self.local.cluster);
-        let peers = clusters.into_iter().filter_map(|cluster| self.peers.get(cluster));
+        let peers = clusters.iter().filter_map(|cluster| self.peers.get(cluster));
         changes.services.extend(peers.flat_map(|peer| peer.records.services().keys().cloned()));
     }
 
@@ -196,6 +213,6 @@ impl Mesh {
         let node = node_of(self.last_topology.as_ref()?, cluster, records, ip.covered().network()).ok()??;
         let (is_this, is_reachable) = (self.local.is_this_node(node), self.reachability.is_reachable(node));
         let share = self.traffic.node_share(&node.cluster, &node.node);
-        Some(BackendNode { is_this, is_reachable, share })
+        Some(BackendNode { is_this, is_reachable, fault: self.quality.fault(node), share })
     }
 }

@@ -40,6 +40,19 @@ pub enum UnknownPart {
 }
 
 impl Mesh {
+    /// Sets the services that lose their backends in a cluster, for a drill. Returns whether that has changed.
+    pub fn set_withdrawn<'a>(&mut self, parts: impl Iterator<Item = &'a ClusterPart>) -> bool {
+        let withdrawn = parts.filter_map(|ClusterPart { cluster, part }| match part {
+            Part::Service(service) => Some((service.clone(), cluster.clone())),
+            Part::AllNodes | Part::Node(_) => None,
+        });
+        let has_changed = self.traffic.set_withdrawn(withdrawn.collect());
+        if has_changed {
+            self.note_traffic();
+        }
+        has_changed
+    }
+
     /// Returns the targets of a fault that acts on packets between this node and `part`. Without any, the part is this node.
     ///
     /// # Errors

@@ -15,6 +15,8 @@
 //! | out of service | 2 | 5 |
 //! | draining | 3 | 6 |
 //!
+//! Within each condition, those behind a lossy or slow path come last. A new peer counts as unreachable until its path is tested.
+//!
 //! Only candidates of the best condition get connections. If they are ready, [`failover`](crate::services::failover) decides how
 //! many each cluster gets.
 //!
@@ -23,14 +25,20 @@
 //!
 //! With session affinity, the reachable ready candidates of all levels are in the map. Those without a load have weight 0: they
 //! get no new clients, but keep theirs.
+//!
+//! For TCP, some of the other reachable ready candidates are *standby* backends, for second tries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
-use landbridge_bpf_maps::{Address, Backend, ServiceKey};
-use landbridge_kvstore_schema::{ClusterName, FailoverReport, LocalService, Protocol, Ramp};
+use landbridge_bpf_maps::{Address, Backend, ServiceKey, ServiceSettings};
+use landbridge_bpf_verdict::packet::protocol::TCP;
+use landbridge_kvstore_schema::{
+    ClusterName, FailoverReport, LocalService, PassiveHealth, PathFault, Protocol, Ramp,
+};
 
+use crate::ServiceSpec;
 use crate::maps::protocol_numbers;
 use crate::services::backend_weights::{BackendShare, Destination, Group, with_weights};
 use crate::services::can_translate;
@@ -44,6 +52,8 @@ pub(crate) struct Candidates<'a> {
     pub(crate) backends: Vec<Candidate<'a>>,
     /// The clusters that have the service, by ID.
     pub(crate) clusters: BTreeMap<u16, Member<'a>>,
+    /// Differs between nodes, so that they do not all have the same standby backends.
+    pub(crate) seed: usize,
 }
 
 /// A cluster that has the service.
@@ -56,6 +66,8 @@ pub(crate) struct Member<'a> {
     pub(crate) weight: Option<u32>,
     /// Its backends with IPv4 addresses, and with IPv6 addresses.
     pub(crate) health: [Health; 2],
+    /// See [`ServiceSettings::timeout_shift`].
+    pub(crate) timeout_shift: u8,
 }
 
 pub(crate) struct Candidate<'a> {
@@ -67,6 +79,7 @@ pub(crate) struct Candidate<'a> {
     pub(crate) location: Location,
     pub(crate) is_draining: bool,
     pub(crate) is_unreachable: bool,
+    pub(crate) path_fault: Option<PathFault>,
     pub(crate) nearness: Nearness,
     pub(crate) address: IpAddr,
     /// Name in this cluster, protocol and number of each port.
@@ -85,6 +98,7 @@ pub(crate) enum Location {
 struct Condition {
     is_unreachable: bool,
     state: State,
+    is_degraded: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,13 +109,13 @@ enum State {
 }
 
 impl Condition {
-    const HEALTHY: Self = Self { is_unreachable: false, state: State::Ready };
+    const HEALTHY: Self = Self { is_unreachable: false, state: State::Ready, is_degraded: false };
 }
 
 impl Candidate<'_> {
-    /// Whether it is ready on a reachable node.
+    /// Whether it is ready on a reachable node with a good path.
     pub(crate) const fn is_healthy(&self) -> bool {
-        !self.is_draining && !self.is_unreachable
+        !self.is_draining && !self.is_unreachable && self.path_fault.is_none()
     }
 
     const fn condition(&self) -> Condition {
@@ -110,7 +124,8 @@ impl Candidate<'_> {
             Self { share: 0, .. } => State::OutOfService,
             _ => State::Ready,
         };
-        Condition { is_unreachable: self.is_unreachable, state }
+        let is_unreachable = self.is_unreachable || matches!(self.path_fault, Some(PathFault::Unproven));
+        Condition { is_unreachable, state, is_degraded: self.path_fault.is_some() }
     }
 }
 
@@ -166,8 +181,59 @@ impl Candidates<'_> {
         sum
     }
 
-    /// Returns the backends of a frontend.
-    pub(crate) fn select(&self, service: &LocalService, frontend: &Frontend<'_>) -> Vec<Backend> {
+    /// Returns the backends of a frontend, and `settings` with those that depend on them.
+    pub(crate) fn select(
+        &self,
+        service: &LocalService,
+        frontend: &Frontend<'_>,
+        settings: ServiceSettings,
+    ) -> ServiceSpec {
+        let conditions = self.by_condition(frontend);
+        let backends = self.best(service, frontend, &conditions);
+        if frontend.key.protocol != TCP {
+            return ServiceSpec { settings, backends, standby: Vec::new() };
+        }
+        let PassiveHealth { connect_tries, eject_after, .. } = service.balance.failover.passive_health;
+        let tries = connect_tries.clamp(1, PassiveHealth::MAX_TRIES);
+        let shifts =
+            backends.iter().filter_map(|backend| Some(self.clusters.get(&backend.cluster)?.timeout_shift));
+        // A single lost packet must not end a session so easily.
+        let timeout_shift = shifts.min().filter(|_| settings.affinity_seconds == 0).unwrap_or_default();
+        let standby =
+            if tries > 1 || eject_after > 0 { self.standby(&conditions, &backends) } else { Vec::new() };
+        ServiceSpec { settings: ServiceSettings { tries, timeout_shift, ..settings }, backends, standby }
+    }
+
+    /// Returns some ready backends that are not `in_use`: the best ones of each cluster in turn.
+    fn standby(&self, conditions: &Conditions<'_>, in_use: &[Backend]) -> Vec<Backend> {
+        let usable = conditions
+            .iter()
+            .filter(|(condition, _)| !condition.is_unreachable && condition.state == State::Ready);
+        let mut found = Vec::new();
+        for level in usable.flat_map(|(_, levels)| levels.values()) {
+            let mut clusters: BTreeMap<u16, Vec<Destination>> = BTreeMap::new();
+            for (to, candidate) in level {
+                if in_use.binary_search_by_key(to, |backend| (backend.address, backend.port)).is_err() {
+                    clusters.entry(candidate.cluster).or_default().push(*to);
+                }
+            }
+            for (cluster, mut all) in clusters {
+                let first = self.seed % all.len();
+                all.rotate_left(first);
+                let backends =
+                    all.into_iter().map(|(address, port)| Backend::standby(address, port, cluster));
+                found.extend(backends.take(Backend::MAX_STANDBY).enumerate());
+            }
+        }
+        found.sort_by_key(|(turn, _)| *turn);
+        let mut standby: Vec<_> =
+            found.into_iter().take(Backend::MAX_STANDBY).map(|(_, backend)| backend).collect();
+        standby.sort_unstable();
+        standby
+    }
+
+    /// Returns the candidates that have the port of a frontend.
+    fn by_condition(&self, frontend: &Frontend<'_>) -> Conditions<'_> {
         let Frontend { key: ServiceKey { address, protocol, port: called, .. }, port, backends: scope } =
             frontend;
         let is_ipv4 = address.is_ipv4();
@@ -175,7 +241,7 @@ impl Candidates<'_> {
             BackendScope::All => true,
             BackendScope::ThisNode => candidate.location == Location::ThisNode,
         };
-        let mut conditions: BTreeMap<Condition, BTreeMap<usize, Level<'_>>> = BTreeMap::new();
+        let mut conditions = Conditions::new();
         let is_forced = self.backends.iter().any(|candidate| candidate.is_removed);
         let candidates =
             self.backends.iter().filter(is_in_scope).filter(|candidate| !is_forced || candidate.share > 0);
@@ -195,15 +261,26 @@ impl Candidates<'_> {
                 }
             }
         }
-        let Some((condition, levels)) = conditions.pop_first() else { return Vec::new() };
-        let is_healthy = condition == Condition::HEALTHY;
+        conditions
+    }
+
+    /// Returns the backends that get new connections, with their weights.
+    fn best(
+        &self,
+        service: &LocalService,
+        frontend: &Frontend<'_>,
+        conditions: &Conditions<'_>,
+    ) -> Vec<Backend> {
+        let Some((condition, levels)) = conditions.first_key_value() else { return Vec::new() };
+        let (scope, is_ipv4) = (&frontend.backends, frontend.key.address.is_ipv4());
+        let is_healthy = *condition == Condition::HEALTHY;
         let min_healthy = if is_healthy { service.balance.failover.min_healthy_percent } else { 0 };
         let mut groups = Vec::new();
         let mut kept = Vec::new();
         for (level, backends) in levels {
             let largest = backends.values().map(|backend| backend.share).max().unwrap_or_default();
             let capacity =
-                if is_healthy { self.health(level, is_ipv4).capacity(min_healthy) } else { largest };
+                if is_healthy { self.health(*level, is_ipv4).capacity(min_healthy) } else { largest };
             if is_healthy {
                 kept.extend(backends.iter().map(|(to, backend)| (*to, backend.cluster)));
             }
@@ -222,7 +299,7 @@ impl Candidates<'_> {
     /// Divides a level into the nearest backends and the others, with the capacity of each.
     fn by_distance(
         &self,
-        backends: Level<'_>,
+        backends: &Level<'_>,
         scope: BackendScope,
         capacity: u32,
         min_healthy_percent: u8,
@@ -241,7 +318,7 @@ impl Candidates<'_> {
             let backends = backends.into_iter().map(|(to, backend)| (to, share(backend)));
             Group { load, backends: backends.collect() }
         };
-        let mut near: Vec<_> = backends.into_iter().collect();
+        let mut near: Vec<_> = backends.iter().map(|(to, backend)| (*to, *backend)).collect();
         let use_hints = scope == BackendScope::All
             && near.iter().all(|(_, backend)| weight(backend).is_none() && !backend.is_draining);
         let far =
@@ -265,7 +342,7 @@ impl Candidates<'_> {
     }
 
     /// Describes where the connections of a frontend with these `backends` go, if its preferred clusters do not get all
-    /// of them.
+    /// of them, or the paths to some of their backends are bad.
     pub(crate) fn report(
         &self,
         service: &LocalService,
@@ -280,7 +357,9 @@ impl Candidates<'_> {
         }
         let sum: u64 = weights.values().sum();
         let is_preferred = |id: &u16| self.clusters.get(id).is_some_and(|cluster| cluster.level == level);
-        if weights.iter().all(|(id, weight)| *weight == 0 || is_preferred(id)) {
+        let stays = weights.iter().all(|(id, weight)| *weight == 0 || is_preferred(id));
+        let bad_paths = self.bad_paths(level, is_ipv4);
+        if sum == 0 || stays && bad_paths.is_none() {
             return None;
         }
         let share =
@@ -292,8 +371,38 @@ impl Candidates<'_> {
         let names: Vec<&str> = preferred.map(|cluster| cluster.name.as_str()).collect();
         let min_healthy = service.balance.failover.min_healthy_percent;
         let reason = self.health(level, is_ipv4).reason(&names.join(", "), min_healthy);
-        Some(FailoverReport { shares: shares.collect(), reason })
+        Some(FailoverReport { shares: shares.collect(), reason: bad_paths.unwrap_or(reason) })
+    }
+
+    /// Describes the ready backends of a level that are behind a bad path, such as "2 backends in b are unreachable".
+    fn bad_paths(&self, level: usize, is_ipv4: bool) -> Option<String> {
+        const MAX_CLAUSES: usize = 3;
+        let mut counts: BTreeMap<(&ClusterName, &str), usize> = BTreeMap::new();
+        for backend in self
+            .backends
+            .iter()
+            .filter(|backend| !backend.is_draining && backend.address.is_ipv4() == is_ipv4)
+        {
+            let state = match backend.path_fault {
+                _ if backend.is_unreachable => "unreachable",
+                Some(PathFault::Lossy) => "behind a lossy path",
+                Some(PathFault::Slow) => "behind a slow path",
+                Some(PathFault::Unproven) | None => continue,
+            };
+            if let Some(cluster) =
+                self.clusters.get(&backend.cluster).filter(|cluster| cluster.level == level)
+            {
+                *counts.entry((cluster.name, state)).or_default() += 1;
+            }
+        }
+        let clauses = counts.into_iter().take(MAX_CLAUSES).map(|((cluster, state), count)| match count {
+            1 => format!("1 backend in {cluster} is {state}"),
+            _ => format!("{count} backends in {cluster} are {state}"),
+        });
+        clauses.reduce(|all, clause| format!("{all}, {clause}"))
     }
 }
 
+/// Candidates by their condition, and then by the level of their cluster.
+type Conditions<'a> = BTreeMap<Condition, BTreeMap<usize, Level<'a>>>;
 type Level<'a> = BTreeMap<Destination, &'a Candidate<'a>>;

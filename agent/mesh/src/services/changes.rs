@@ -66,6 +66,11 @@ impl ServicesInMaps {
         }
     }
 
+    /// See [`ServiceSettings::service`](landbridge_bpf_maps::ServiceSettings::service).
+    pub(crate) fn ids(&self) -> &BTreeMap<NamespacedName, u32> {
+        &self.ids
+    }
+
     /// All cluster IPs and external addresses.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.declared.keys().copied()
@@ -103,7 +108,7 @@ impl ServicesInMaps {
         }
         let room = self.room.as_mut()?;
         room.services = room.services.checked_sub(frontends_of(service).count())?;
-        let empty = ServiceSpec { settings: settings_of(service, id), backends: Vec::new() };
+        let empty = ServiceSpec { settings: settings_of(service, id), ..ServiceSpec::default() };
         Some(frontends_of(service).map(|frontend| (frontend.key, empty.clone())).collect())
     }
 }
@@ -174,10 +179,7 @@ impl Services<'_> {
             // Another service may have the same address and port.
             if before.settings.service == id && !changed.contains_key(&frontend.key) {
                 give_back_room(before, room);
-                let spec = ServiceSpec {
-                    settings: before.settings,
-                    backends: candidates.select(service, &frontend),
-                };
+                let spec = candidates.select(service, &frontend, before.settings);
                 if take_room(&spec, room).is_some() {
                     return None;
                 }

@@ -5,7 +5,7 @@
 //! | the cluster of a backend | its [`Drains`] | its own backends |
 //! | this cluster | [`ClientTraffic`] | the clients of this cluster |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_schema::{
     ClientTraffic, ClusterName, Drains, NamespacedName, ObjectName, Ramp, TrafficRecords,
@@ -18,6 +18,8 @@ const STEP_MILLIS: i64 = 250;
 pub(crate) struct Traffic {
     /// A cluster that takes nothing out of service has no entry.
     records: TrafficRecords,
+    /// Services that a drill leaves without their backends in a cluster.
+    withdrawn: BTreeSet<(NamespacedName, ClusterName)>,
     /// In milliseconds since 1970.
     now: i64,
     next_change: Option<i64>,
@@ -38,6 +40,15 @@ impl Traffic {
         self.find_next_change();
     }
 
+    /// Returns whether they have changed.
+    pub(crate) fn set_withdrawn(&mut self, withdrawn: BTreeSet<(NamespacedName, ClusterName)>) -> bool {
+        std::mem::replace(&mut self.withdrawn, withdrawn) != self.withdrawn
+    }
+
+    pub(crate) fn is_withdrawn(&self, service: &NamespacedName, cluster: &ClusterName) -> bool {
+        self.withdrawn.iter().any(|withdrawn| (&withdrawn.0, &withdrawn.1) == (service, cluster))
+    }
+
     /// Sets the time in milliseconds since 1970. Returns whether shares may have changed.
     pub(crate) fn set_time(&mut self, now: i64) -> bool {
         // Somebody may have set back the clock.
@@ -48,6 +59,10 @@ impl Traffic {
             self.find_next_change();
         }
         is_due
+    }
+
+    pub(crate) const fn records(&self) -> &TrafficRecords {
+        &self.records
     }
 
     /// The time in milliseconds since 1970.

@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use landbridge_bpf_maps::{Backend, ServiceKey};
 use landbridge_kvstore_schema::{
     Affinity, ClusterService, Drains, Failover, FailoverReport, LandbridgeRecord, LoadBalancing,
-    LocalBackend, LocalService, Protocol, Ramp,
+    LocalBackend, LocalService, PathFault, Protocol, Ramp,
 };
 use proptest::prelude::*;
 
 use super::fixture::*;
-use crate::{MapContents, MapLimits, Mesh, PassScope, Problem};
+use crate::{MapContents, MapLimits, Mesh, NodeRef, PassScope, PathQuality, Problem};
 
 const HTTP: Port = ("http", Protocol::Tcp, 80);
 const VIP: &str = "10.96.0.10";
@@ -19,7 +19,7 @@ const SECOND: i64 = 1000;
 
 fn failover(order: &[&str], min_healthy_percent: u8) -> Failover {
     let order = order.iter().copied().map(cluster).collect();
-    Failover { order, min_healthy_percent, slow_start_seconds: 0 }
+    Failover { order, min_healthy_percent, ..Failover::default() }
 }
 
 /// The service `shop/cart` in cluster a, with `ready` of four pods on each of its two nodes.
@@ -294,4 +294,24 @@ proptest! {
             before = after;
         }
     }
+}
+
+#[test]
+fn a_lossy_path_is_used_only_if_there_is_no_better_one() {
+    let mut mesh = mesh_with(&service(failover(&["b", "local"], 0), 4));
+    let node = |name: &str| NodeRef { cluster: cluster(&name[..1]), node: object(name) };
+    let degraded = ["b1", "b2"].map(|name| (node(name), PathFault::Lossy)).into();
+    mesh.set_path_quality(&PathQuality { degraded, ..PathQuality::default() });
+    assert_eq!(split(&mut mesh), "1:100");
+    mesh.set_reachability(&unreachable(&[("a", "a2"), ("c", "c1")]));
+    put(&mut mesh, &local_service("shop/cart", &service(failover(&["b", "local"], 0), 0))).unwrap();
+    assert_eq!(split(&mut mesh), "2:100");
+}
+
+#[test]
+fn second_tries_can_reach_the_next_cluster() {
+    let contents = mesh_with(&service(failover(&["local", "b"], 0), 4)).desired();
+    let key = ServiceKey { address: address(VIP), port: [0, 80], protocol: 6, scope: 0 };
+    assert!(contents.services[&key].standby.iter().any(|backend| backend.cluster == 2));
+    assert_eq!(shares(&contents).into_keys().collect::<Vec<_>>(), [1]);
 }

@@ -99,6 +99,7 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
                             ServiceSpec {
                                 settings: ServiceSettings { service, is_restricted, ..Default::default() },
                                 backends: backends.collect(),
+                                standby: Vec::new(),
                             },
                         )
                     })

@@ -35,7 +35,7 @@ pub(super) static KEYS: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
     };
     let with_failover = |slow_start_seconds| {
         let order = vec![cluster("b"), cluster("local")];
-        let failover = Failover { order, min_healthy_percent: 70, slow_start_seconds };
+        let failover = Failover { order, min_healthy_percent: 70, slow_start_seconds, ..Failover::default() };
         let balance = LoadBalancing { session_affinity_seconds: 60, failover, ..LoadBalancing::default() };
         LocalService { balance, ..service(Affinity::None) }
     };

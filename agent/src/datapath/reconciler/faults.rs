@@ -72,6 +72,7 @@ impl Reconciler {
     }
 
     async fn write_faults(&mut self) -> Result<(), FaultError> {
+        self.is_dirty |= self.mesh.set_withdrawn(self.faults.withdrawn());
         let maps = self.faults.maps(&self.mesh);
         self.datapath.write_faults(maps).await
     }

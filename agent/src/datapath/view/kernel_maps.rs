@@ -66,6 +66,6 @@ impl LiveMaps for KernelMaps<'_> {
 
     fn service(&self, key: &ServiceKey) -> Option<ServiceSpec> {
         let found = self.read(self.maps.find_service(key));
-        found.map(|(settings, backends)| ServiceSpec { settings, backends })
+        found.map(|(settings, backends)| ServiceSpec::new(settings, backends))
     }
 }

@@ -1,12 +1,16 @@
 //! Writes to the node's BPF maps, with a copy of their content in memory.
 //!
 //! The copy is what the next pass compares with, so that it writes differences only.
+//!
+//! Another thread prepares larger maps, so that a failover does not wait for them. Maps grow when they are half full, so most
+//! writes fit meanwhile. If they do not, only the backends of existing frontends change until then.
 
 use std::mem::discriminant;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use landbridge_agent_mesh::{MapContents, MapWrite, ServiceSpec};
-use landbridge_bpf_loader::{Datapath, DatapathMaps, MapError, MapSizes};
+use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps, LargerMaps, MapError, MapSizes};
 use landbridge_bpf_maps::identity;
 use landbridge_bpf_verdict::packet::protocol::UDP;
 use landbridge_daemon::chain;
@@ -15,7 +19,7 @@ use tracing::{info, warn};
 
 /// Programs fill the map of sockets between two checks, so it has this many times the entries in use.
 const ROOM_FOR_SOCKETS: u32 = 16;
-/// Pause after a growth has failed, for example for lack of memory. An attempt delays all writes.
+/// Pause after a growth has failed, for example for lack of memory.
 const GROWTH_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -27,6 +31,24 @@ pub(super) struct Maps {
     has_affinity: bool,
     /// When the last attempt to get larger maps was made, if it has failed.
     failed_growth: Option<Instant>,
+    growth: Option<Growth>,
+}
+
+/// A thread that prepares larger maps.
+#[derive(Debug)]
+struct Growth {
+    thread: JoinHandle<Result<LargerMaps, DatapathError>>,
+    start: Instant,
+}
+
+/// The next setup of the node must not meet the thread at the pins.
+impl Drop for Maps {
+    fn drop(&mut self) {
+        if let Some(growth) = self.growth.take() {
+            // Nobody needs its result.
+            let _ = growth.thread.join();
+        }
+    }
 }
 
 /// Result of a list of writes.
@@ -53,11 +75,11 @@ impl Maps {
             policy: datapath.policy().entries()?,
             sources: datapath.sources().entries()?.into_keys().collect(),
             services: services
-                .map(|(key, (settings, backends))| (key, ServiceSpec { settings, backends }))
+                .map(|(key, (settings, backends))| (key, ServiceSpec::new(settings, backends)))
                 .collect(),
         };
         let has_affinity = actual.services.values().any(|spec| spec.settings.affinity_seconds > 0);
-        Ok(Self { datapath, actual, has_affinity, failed_growth: None })
+        Ok(Self { datapath, actual, has_affinity, failed_growth: None, growth: None })
     }
 
     pub(super) fn actual(&self) -> &MapContents {
@@ -70,7 +92,20 @@ impl Maps {
     /// skipped, too. The writes count as one change, so that the programs drop their cache of known flows
     /// only once.
     pub(super) fn write(&mut self, writes: &[MapWrite]) -> Outcome {
-        self.make_room(writes);
+        if !self.make_room(writes) && self.is_growing() {
+            let is_failover = |write: &&MapWrite| {
+                let MapWrite::SetService(key, new) = write else { return false };
+                let owner = |spec: &ServiceSpec| (spec.settings.service, spec.settings.is_restricted);
+                self.actual.services.get(key).is_some_and(|old| owner(old) == owner(new))
+            };
+            let urgent: Vec<_> = writes.iter().filter(is_failover).cloned().collect();
+            let failed = self.write_as_one_change(&urgent).failed + writes.len() - urgent.len();
+            return Outcome {
+                failed,
+                error: Some("waiting for larger maps".to_owned()),
+                ..Outcome::default()
+            };
+        }
         let outcome = self.write_as_one_change(writes);
         if outcome.is_service_without_room {
             // The free entries between services may be scattered.
@@ -81,8 +116,8 @@ impl Maps {
         outcome
     }
 
-    /// Lets maps grow, so that all writes fit.
-    fn make_room(&mut self, writes: &[MapWrite]) {
+    /// Lets maps grow, so that all writes fit. Returns whether they do so now.
+    fn make_room(&mut self, writes: &[MapWrite]) -> bool {
         let MapContents { ipcache, policy, services, .. } = &self.actual;
         let (mut ipcache, mut policy, mut services) = (ipcache.len(), policy.len(), services.len());
         let (mut backends, mut tables) = (0, 0);
@@ -110,6 +145,17 @@ impl Maps {
             affinity: if self.has_affinity { u32::MAX } else { 0 },
             ..*self.datapath.reserved()
         });
+        if self.actual.services.is_empty() {
+            // Nothing can fail over yet.
+            self.complete_growth();
+        }
+        let reserved = self.datapath.reserved();
+        let fits = |used: u32, more, size| len(more).saturating_add(used) <= size;
+        fits(0, ipcache, reserved.ipcache)
+            && fits(0, policy, reserved.policy)
+            && fits(0, services, reserved.services)
+            && fits(used.0, backends, reserved.backends)
+            && fits(used.1, tables, reserved.tables)
     }
 
     pub(super) fn make_room_for_sockets(&mut self) {
@@ -121,23 +167,53 @@ impl Maps {
         }
     }
 
+    /// Starts to prepare larger maps, if any are needed.
     fn grow(&mut self, needed: &MapSizes) {
-        if self.failed_growth.is_some_and(|failed| failed.elapsed() < GROWTH_RETRY_INTERVAL) {
+        if self.is_growing()
+            || self.failed_growth.is_some_and(|failed| failed.elapsed() < GROWTH_RETRY_INTERVAL)
+        {
             return;
         }
-        let start = Instant::now();
-        match self.datapath.grow(needed) {
-            Ok(false) => self.failed_growth = None,
-            Ok(true) => {
-                let now_mib = self.datapath.reserved().memory().empty >> 20;
-                info!(now_mib, took_ms = start.elapsed().as_millis(), "BPF maps have grown");
-                self.failed_growth = None;
-            }
-            Err(error) => {
-                if self.failed_growth.replace(start).is_none() {
-                    warn!(error = chain(&error), "BPF maps cannot grow, retrying");
+        match self.datapath.plan_growth(needed) {
+            Ok(None) => self.failed_growth = None,
+            Ok(Some(planned)) => {
+                match thread::Builder::new().name("map growth".to_owned()).spawn(|| planned.prepare()) {
+                    Ok(thread) => self.growth = Some(Growth { thread, start: Instant::now() }),
+                    Err(error) => self.on_failed_growth(&chain(&error)),
                 }
             }
+            Err(error) => self.on_failed_growth(&chain(&error)),
+        }
+    }
+
+    pub(super) const fn is_growing(&self) -> bool {
+        self.growth.is_some()
+    }
+
+    /// Whether [`Maps::complete_growth`] has work, and would not wait.
+    pub(super) fn has_larger_maps(&self) -> bool {
+        self.growth.as_ref().is_some_and(|growth| growth.thread.is_finished())
+    }
+
+    /// Waits for larger maps that are being prepared, and continues with them.
+    pub(super) fn complete_growth(&mut self) {
+        let Some(Growth { thread, start }) = self.growth.take() else { return };
+        let prepared = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let copying = Instant::now();
+        match prepared.and_then(|larger| self.datapath.complete_growth(larger)) {
+            Ok(()) => {
+                let now_mib = self.datapath.reserved().memory().empty >> 20;
+                let [took_ms, writes_waited_ms] = [start, copying].map(|since| since.elapsed().as_millis());
+                info!(now_mib, took_ms, writes_waited_ms, "BPF maps have grown");
+                self.failed_growth = None;
+            }
+            Err(error) => self.on_failed_growth(&chain(&error)),
+        }
+    }
+
+    fn on_failed_growth(&mut self, error: &str) {
+        if self.failed_growth.replace(Instant::now()).is_none() {
+            warn!(error, "BPF maps cannot grow, retrying");
         }
     }
 
@@ -268,9 +344,11 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
         DeleteEndpoint(_) => tables.endpoints().remove_all(&all!(DeleteEndpoint(key)).collect::<Vec<_>>()),
         SetService(..) => {
             let services = writes.iter().filter_map(|write| match write {
-                SetService(key, spec) => Some((*key, (spec.settings, spec.backends.as_slice()))),
+                SetService(key, spec) => Some((*key, spec.settings, spec.all_backends())),
                 _ => None,
             });
+            let services: Vec<_> = services.collect();
+            let services = services.iter().map(|(key, settings, backends)| (*key, (*settings, &**backends)));
             // An error does not say how many were written. Each can be written again.
             tables.services().load(&services.collect()).map_err(|error| (0, error))
         }
@@ -299,7 +377,7 @@ fn execute(tables: &mut DatapathMaps, write: &MapWrite) -> Result<(), MapError> 
         MapWrite::DeleteEndpoint(address) => tables.endpoints().remove(address).map(drop),
         MapWrite::InsertSource(key) => tables.sources().upsert(key, &1),
         MapWrite::DeleteSource(key) => tables.sources().remove(key).map(drop),
-        MapWrite::SetService(key, spec) => tables.services().set(*key, spec.settings, &spec.backends),
+        MapWrite::SetService(key, spec) => tables.services().set(*key, spec.settings, &spec.all_backends()),
         MapWrite::RemoveService(key) => tables.services().remove(key).map(drop),
     }
 }

@@ -193,7 +193,10 @@ mod tests {
         let (_ring, flows) = watch::channel(FlowRing::new(1 << 20));
         let node = NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a1").unwrap() };
         let (started_at, clients) = (Instant::now(), ClientLimit::new());
-        let (view, _) = NodeView::new(watch::channel(crate::datapath::view::SyncStatus::default()).1);
+        let (view, _) = NodeView::new(
+            watch::channel(crate::datapath::view::SyncStatus::default()).1,
+            watch::channel(Arc::default()).1,
+        );
         let service = ObserverService { node: Arc::new(node), ring: flows, view, started_at, clients };
         let follow = || Request::new(GetFlowsRequest { follow: true, ..GetFlowsRequest::default() });
         let mut followers = Vec::new();

@@ -1,4 +1,4 @@
-//! One call: a new connection, and an HTTP request if there is a path.
+//! One call: a new connection, and an HTTP request if there is a path. Or a connection that stays open.
 
 use std::error::Error;
 use std::io;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Bytes;
-use hyper::client::conn::http1;
+use hyper::client::conn::http1::{self, Connection, SendRequest};
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
 use hyper::http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
@@ -16,10 +16,14 @@ use landbridge_api::load::Outcome;
 use landbridge_bpf_loader::ConnectedSockets;
 use landbridge_daemon::chain;
 use rustix::io::Errno;
-use rustix::net::sockopt::{set_socket_linger, socket_cookie};
+use rustix::net::sockopt::{
+    set_socket_keepalive, set_socket_linger, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl,
+    socket_cookie,
+};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with};
+use tokio::io::Interest;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 pub(super) struct Target {
@@ -33,6 +37,9 @@ pub(super) struct Target {
 
 /// Memory for a response that is being read. Backends of other clusters are not trusted, and many calls are open at a time.
 const MAX_BUFFER_BYTES: usize = 32 << 10;
+
+/// Time between two requests on a long-lived connection.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
@@ -65,32 +72,10 @@ impl Target {
 
     /// Waits for the connection and the whole response. Returns the status of the response.
     async fn exchange(&self, stream: TcpStream) -> Result<u16, AnyError> {
-        stream.writable().await?;
-        if let Some(error) = stream.take_error()? {
-            return Err(error.into());
-        }
-        // The connection ends with a reset: otherwise the node would soon have no free port.
-        set_socket_linger(&stream, Some(Duration::ZERO))?;
+        established(&stream).await?;
         let Some(path) = &self.path else { return Ok(0) };
-        let mut http = http1::Builder::new();
-        http.max_buf_size(MAX_BUFFER_BYTES);
-        let (mut sender, connection) = http.handshake::<_, Empty<Bytes>>(TokioIo::new(stream)).await?;
-        let request = hyper::Request::builder()
-            .uri(path.as_str())
-            .header(HOST, &self.host)
-            .header(USER_AGENT, "landbridge-drill")
-            .header(CONNECTION, "close")
-            .body(Empty::new())?;
-        let response = async {
-            let response = sender.send_request(request).await?;
-            let status = response.status().as_u16();
-            let mut body = response.into_body();
-            while let Some(frame) = body.frame().await {
-                frame?;
-            }
-            Ok::<_, AnyError>(status)
-        };
-        let mut response = pin!(response);
+        let (mut sender, connection) = handshake(stream).await?;
+        let mut response = pin!(self.request(&mut sender, path, "close"));
         tokio::select! {
             biased;
             response = &mut response => response,
@@ -99,6 +84,123 @@ impl Target {
                 // The connection may have ended with the response.
                 response.await
             }
+        }
+    }
+
+    async fn request(
+        &self,
+        sender: &mut SendRequest<Empty<Bytes>>,
+        path: &PathAndQuery,
+        connection: &str,
+    ) -> Result<u16, AnyError> {
+        let request = hyper::Request::builder()
+            .uri(path.as_str())
+            .header(HOST, &self.host)
+            .header(USER_AGENT, "landbridge-drill")
+            .header(CONNECTION, connection)
+            .body(Empty::new())?;
+        let response = sender.send_request(request).await?;
+        let status = response.status().as_u16();
+        let mut body = response.into_body();
+        while let Some(frame) = body.frame().await {
+            frame?;
+        }
+        Ok(status)
+    }
+
+    /// Keeps a connection open until it breaks. One that cannot be opened, or that the server ends in order, is replaced.
+    pub(super) async fn hold(&self, connected: &ConnectedSockets) -> Ended {
+        loop {
+            let (connecting, backend) = open(self.address, connected);
+            if let Ok(stream) = connecting
+                && matches!(timeout(self.timeout, established(&stream)).await, Ok(Ok(())))
+            {
+                let mut alive = Instant::now();
+                let held = match &self.path {
+                    Some(path) => self.keep_requesting(stream, path, &mut alive).await,
+                    None => keep_idle(&stream, &mut alive).await,
+                };
+                if let Err(error) = held {
+                    return Ended {
+                        start: alive,
+                        duration: alive.elapsed(),
+                        outcome: outcome(&*error),
+                        status: 0,
+                        backend,
+                    };
+                }
+            }
+            sleep(REQUEST_INTERVAL).await;
+        }
+    }
+
+    /// Sends requests until the server closes the connection between two of them. `alive` gets the time of each response.
+    async fn keep_requesting(
+        &self,
+        stream: TcpStream,
+        path: &PathAndQuery,
+        alive: &mut Instant,
+    ) -> Result<(), AnyError> {
+        let (mut sender, connection) = handshake(stream).await?;
+        let requests = async {
+            while sender.ready().await.is_ok() {
+                timeout(self.timeout, self.request(&mut sender, path, "keep-alive"))
+                    .await
+                    .map_err(io::Error::from)??;
+                *alive = Instant::now();
+                sleep(REQUEST_INTERVAL).await;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            ended = requests => ended,
+            ended = connection => Ok(ended?),
+        }
+    }
+}
+
+async fn established(stream: &TcpStream) -> Result<(), AnyError> {
+    stream.writable().await?;
+    if let Some(error) = stream.take_error()? {
+        return Err(error.into());
+    }
+    // The connection ends with a reset: otherwise the node would soon have no free port.
+    Ok(set_socket_linger(stream, Some(Duration::ZERO))?)
+}
+
+async fn handshake(
+    stream: TcpStream,
+) -> hyper::Result<(SendRequest<Empty<Bytes>>, Connection<TokioIo<TcpStream>, Empty<Bytes>>)> {
+    http1::Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(stream)).await
+}
+
+/// Waits until the server closes a connection, or does not answer the keep-alive probes of the kernel. It sends no data, because
+/// the protocol is unknown.
+async fn keep_idle(stream: &TcpStream, alive: &mut Instant) -> Result<(), AnyError> {
+    const PROBES: u32 = 2;
+    const SECOND: Duration = Duration::from_secs(1);
+    set_tcp_keepidle(stream, SECOND)?;
+    set_tcp_keepintvl(stream, SECOND)?;
+    set_tcp_keepcnt(stream, PROBES)?;
+    set_socket_keepalive(stream, true)?;
+    loop {
+        // An error alone does not make a socket readable.
+        stream.ready(Interest::READABLE | Interest::ERROR).await?;
+        let read = stream.take_error()?.map_or_else(|| stream.try_read(&mut [0; 1024]), Err);
+        match read {
+            Ok(0) => return Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
+                let silence = if error.kind() == io::ErrorKind::TimedOut {
+                    SECOND * (PROBES + 1)
+                } else {
+                    Duration::ZERO
+                };
+                *alive = Instant::now().checked_sub(silence).unwrap_or(*alive);
+                return Err(error.into());
+            }
+            // A server must not keep the agent busy.
+            _ => sleep(REQUEST_INTERVAL).await,
         }
     }
 }

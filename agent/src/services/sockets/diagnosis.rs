@@ -63,6 +63,17 @@ impl Diagnosis {
         Ok(protocols.iter().map(list).collect::<io::Result<Vec<_>>>()?.concat())
     }
 
+    /// Lists the TCP connections on which this side may still send, also if the other one has closed its half.
+    pub(super) fn sending_sockets(&self) -> io::Result<Vec<Socket>> {
+        self.list(
+            TCP,
+            &(StateFlags::ESTABLISHED
+                | StateFlags::CLOSE_WAIT
+                | StateFlags::FIN_WAIT1
+                | StateFlags::LAST_ACK),
+        )
+    }
+
     /// Lists the local addresses and ports of all sockets that accept connections or datagrams of any sender.
     pub(super) fn listening_sockets(&self, protocol: u8) -> io::Result<Vec<(IpAddr, u16)>> {
         // A UDP socket without a peer has the state closed.

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use landbridge_api::admin::DrainStatus;
 use landbridge_api::checks::{self, Check};
 use landbridge_kvstore_schema::{ClusterName, MapUsage, ObjectName, Validity};
 
-use super::{PeerSnapshot, StatusSnapshot};
+use super::{PeerSnapshot, StatusSnapshot, drain_effects, links, service_health};
 
 /// The problems of a cluster, with the checks that failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,8 +29,8 @@ impl Problems {
 /// The CA certificate is valid for ten years, and a third of them is too early for a warning.
 const CA_WARNING_SECONDS: i64 = 180 * 24 * 3600;
 
-/// Returns the problems of the cluster, then of its nodes, then of its peers.
-pub(super) fn problems(snapshot: &StatusSnapshot) -> Problems {
+/// Returns the problems of the cluster, then of its nodes and their traffic, then of its peers.
+pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Problems {
     let mut problems = Problems::default();
     if let Err(error) = &snapshot.revision {
         problems.push(&checks::STORE, format!("the local store does not respond: {error}"));
@@ -78,6 +79,9 @@ pub(super) fn problems(snapshot: &StatusSnapshot) -> Problems {
     let describe = |id| format!("a drill is running: nodes lose or delay packets on purpose (fault {id})");
     problems.extend(&checks::DRILL, faults.into_iter().map(describe));
     node_problems(snapshot, &mut problems);
+    links::problems(&snapshot.reports, &mut problems);
+    service_health::problems(&snapshot.reports, &mut problems);
+    drain_effects::problems(snapshot, drains, &mut problems);
     for (name, peer) in &snapshot.peers {
         peer_problems(snapshot, name, peer, &mut problems);
     }
@@ -120,37 +124,6 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
                 format!(
                     "node {node}: {entries} entries did not fit into BPF map {map} since its agent started; \
                  raise --map-size {map}=… of the agent"
-                ),
-            );
-        }
-        for (cluster, paths) in &report.paths {
-            for (other, _) in paths.iter().filter(|(_, path)| !path.reachable) {
-                problems.push(
-                    &checks::PATHS,
-                    format!("node {node} cannot reach node {other} of cluster {cluster}"),
-                );
-            }
-            for (other, path) in paths.iter().filter(|(_, path)| path.mtu > 0) {
-                problems.push(&checks::MTU, format!(
-                    "packets from node {node} to node {other} of cluster {cluster} do not fit into the path if they have \
-                     more than {} bytes; set --mtu of all agents to the smallest MTU between the nodes",
-                    path.mtu
-                ));
-            }
-        }
-        // New nodes are silent, too. Reports list unreachable ones first.
-        let is_failing =
-            |cluster| report.paths.get(cluster).into_iter().flatten().any(|(_, path)| !path.reachable);
-        for (cluster, omitted) in report
-            .omitted_paths
-            .iter()
-            .filter(|(cluster, omitted)| omitted.silent > 0 && is_failing(*cluster))
-        {
-            problems.push(
-                &checks::PATHS,
-                format!(
-                    "node {node} gets no response from {} more nodes of cluster {cluster}",
-                    omitted.silent
                 ),
             );
         }

@@ -33,7 +33,7 @@ fn policy_map(entries: u32) -> MapUsage {
 fn snapshot() -> StatusSnapshot {
     let now = Instant::now();
     let node = node("n1", "172.30.1.1", "10.1.1.0/24");
-    let path = PathReport { reachable: true, round_trip_micros: 200, mtu: 0 };
+    let path = PathReport { reachable: true, round_trip_micros: 200, ..PathReport::default() };
     let report = NodeReport {
         synced: vec![cluster("lyon")],
         paths: [(cluster("lyon"), [(name("n9"), path)].into())].into(),

@@ -4,16 +4,32 @@ use std::collections::BTreeMap;
 
 use landbridge_api::admin::{DrainStatus, WeightStatus};
 use landbridge_kvstore_schema::{
-    ClientTraffic, ClusterName, Drains, LandbridgeRecord, NamespacedName, Ramp, TrafficRecords,
+    ClientTraffic, ClusterName, DrainNote, DrainedPart, Drains, LandbridgeRecord, NamespacedName, Ramp,
+    TrafficRecords,
 };
 
 use super::super::AdminContext;
 use super::super::error::AdminError;
+use super::StatusSnapshot;
+use super::drain_effects::ClientViews;
 
-pub(super) fn drain_statuses(traffic: &TrafficRecords, now: i64) -> Vec<DrainStatus> {
-    let published = traffic.drains.iter().flat_map(|(name, drains)| drain_status(name, drains, false, now));
-    let here = traffic.clients.peers.iter().flat_map(|(name, drains)| drain_status(name, drains, true, now));
-    published.chain(here).collect()
+/// Returns all drains that the clients of this cluster follow. Those that it has decided have their effect.
+pub(super) fn drain_statuses(snapshot: &StatusSnapshot) -> Vec<DrainStatus> {
+    let TrafficRecords { drains: published, clients } = &snapshot.traffic;
+    let all = published
+        .iter()
+        .map(|drains| (drains, false))
+        .chain(clients.peers.iter().map(|drains| (drains, true)));
+    let mut statuses = Vec::new();
+    for ((cluster, drains), only_here) in all {
+        let views = (only_here || *cluster == snapshot.cluster)
+            .then(|| ClientViews::new(snapshot, cluster, drains, only_here));
+        for (part, mut status) in parts(cluster, drains, only_here, snapshot.now_seconds * 1000) {
+            status.effect = views.as_ref().filter(|_| status.target == 0).map(|views| views.effect(&part));
+            statuses.push(status);
+        }
+    }
+    statuses
 }
 
 pub(super) fn weight_statuses(traffic: &TrafficRecords, now: i64) -> Vec<WeightStatus> {
@@ -48,23 +64,38 @@ pub(in super::super) fn drain_status(
     only_here: bool,
     now: i64,
 ) -> impl Iterator<Item = DrainStatus> {
-    let status = move |node: String, service: String, ramp: &Ramp| DrainStatus {
-        cluster: cluster.to_string(),
-        node,
-        service,
-        share: ramp.at(now),
-        target: ramp.to,
-        complete_millis: complete_millis(ramp, now),
-        only_here,
-    };
-    let whole = drains.cluster.iter().map(move |ramp| status(String::new(), String::new(), ramp));
-    let nodes = drains.nodes.iter().map(move |(node, ramp)| status(node.to_string(), String::new(), ramp));
-    let services = drains.services.iter();
-    let services = services.map(move |(service, ramp)| status(String::new(), service.to_string(), ramp));
-    whole
-        .chain(nodes)
-        .chain(services)
-        .filter(|status| (status.share, status.target) != (Ramp::ALL, Ramp::ALL))
+    parts(cluster, drains, only_here, now).map(|(_, status)| status)
+}
+
+fn parts(
+    cluster: &ClusterName,
+    drains: &Drains,
+    only_here: bool,
+    now: i64,
+) -> impl Iterator<Item = (DrainedPart, DrainStatus)> {
+    let all = drains.parts().filter(move |(_, ramp)| (ramp.at(now), ramp.to) != (Ramp::ALL, Ramp::ALL));
+    all.map(move |(part, ramp)| {
+        let DrainNote { author, reason, since, .. } = drains.notes.get(&part).cloned().unwrap_or_default();
+        let (node, service) = match &part {
+            DrainedPart::Cluster => Default::default(),
+            DrainedPart::Node(node) => (node.to_string(), String::new()),
+            DrainedPart::Service(service) => (String::new(), service.to_string()),
+        };
+        let status = DrainStatus {
+            cluster: cluster.to_string(),
+            node,
+            service,
+            share: ramp.at(now),
+            target: ramp.to,
+            complete_millis: complete_millis(ramp, now),
+            only_here,
+            author,
+            reason,
+            since_millis: since,
+            effect: None,
+        };
+        (part, status)
+    })
 }
 
 /// When a ramp is complete, or 0 if it is.

@@ -1,13 +1,15 @@
 //! Finds the services that a drain would leave without a healthy backend. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    ClusterName, Drains, LocalService, NamespacedName, ObjectName, Ramp, TrafficRecords,
+    ClusterName, DrainedPart, Drains, EjectionCause, LocalService, NamespacedName, NodeReport, ObjectName,
+    Ramp, TrafficRecords,
 };
 
-use crate::admin::backends::Backends;
+use crate::admin::backends::{Backend, Backends};
 
 /// What an operator drains: a cluster, one of its nodes, or one of its services.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +25,26 @@ pub(super) struct ServiceState {
     pub(super) services: BTreeMap<NamespacedName, LocalService>,
     pub(super) backends: Backends,
     pub(super) traffic: TrafficRecords,
+    /// See [`failing_backends`].
+    pub(super) failing: BTreeSet<(NamespacedName, IpAddr)>,
+}
+
+/// Returns the backends that are ready, but fail for real clients. They cannot take over.
+///
+/// Silence may be a policy's answer to one client. It counts only if the backend's cluster accepts no connection at all.
+pub(super) fn failing_backends(
+    reports: &BTreeMap<ObjectName, NodeReport>,
+) -> BTreeSet<(NamespacedName, IpAddr)> {
+    let services = || reports.values().flat_map(|report| &report.services);
+    let accepting: BTreeSet<_> = services()
+        .flat_map(|(name, report)| report.accepted.keys().map(move |cluster| (name, cluster)))
+        .collect();
+    let ejected =
+        services().flat_map(|(name, report)| report.ejected.iter().map(move |ejected| (name, ejected)));
+    let failing = ejected.filter(|(name, (_, ejection))| {
+        ejection.cause != EjectionCause::Unanswered || !accepting.contains(&(*name, &ejection.cluster))
+    });
+    failing.map(|(name, (address, _))| (name.clone(), address.ip())).collect()
 }
 
 impl fmt::Display for Part {
@@ -36,6 +58,23 @@ impl fmt::Display for Part {
 }
 
 impl Part {
+    pub(super) fn new(cluster: ClusterName, part: DrainedPart) -> Self {
+        match part {
+            DrainedPart::Cluster => Self { cluster, node: None, service: None },
+            DrainedPart::Node(node) => Self { cluster, node: Some(node), service: None },
+            DrainedPart::Service(service) => Self { cluster, node: None, service: Some(service) },
+        }
+    }
+
+    /// The part within its cluster.
+    pub(super) fn key(&self) -> DrainedPart {
+        match (&self.node, &self.service) {
+            (Some(node), _) => DrainedPart::Node(node.clone()),
+            (None, Some(service)) => DrainedPart::Service(service.clone()),
+            (None, None) => DrainedPart::Cluster,
+        }
+    }
+
     /// Changes the share of this part in the record of its cluster, and returns how.
     pub(super) fn shift(&self, drains: &mut Drains, share: u32, now: i64, duration: i64) -> Ramp {
         let shift =
@@ -59,7 +98,7 @@ impl Part {
             }
         };
         // A later drain has to be forced again.
-        let Drains { cluster, nodes, services, forced, forced_on_nodes } = drains;
+        let Drains { cluster, nodes, services, forced, forced_on_nodes, .. } = drains;
         let is_out = |ramp: Option<&Ramp>| ramp.is_some_and(|ramp| ramp.to == 0);
         forced.retain(|service| is_out(cluster.as_ref()) || is_out(services.get(service)));
         forced_on_nodes.retain(|node, _| is_out(nodes.get(node)));
@@ -86,13 +125,22 @@ impl Part {
 /// The drain of a cluster does not concern services that are not global: their clients have no other backends anyway.
 pub(super) fn last_backends(state: &ServiceState, part: &Part) -> Vec<NamespacedName> {
     let is_last = |service: &NamespacedName| {
-        let healthy =
-            state.backends.healthy(service).map(|(cluster, backend)| (cluster, backend.node.as_ref()));
-        let (concerned, others): (Vec<_>, Vec<_>) =
-            healthy.partition(|(cluster, node)| part.contains(cluster, *node));
+        let (concerned, others): (Vec<_>, Vec<_>) = state
+            .backends
+            .healthy(service)
+            .partition(|(cluster, backend)| part.contains(cluster, backend.node.as_ref()));
+        let fails = |backend: &Backend| state.failing.contains(&(service.clone(), backend.address));
+        // A backend has an address in each family, and clients may use only one.
+        let (failing, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|(_, backend)| fails(backend));
+        let is_used = |backend: &Backend| {
+            failing.is_empty()
+                || failing.iter().any(|(_, other)| other.address.is_ipv4() == backend.address.is_ipv4())
+        };
         // Backends that leave service soon do not count.
-        let leaves = |(cluster, node)| state.traffic.share(service, cluster, node, i64::MAX) == 0;
-        !concerned.is_empty() && others.into_iter().all(leaves)
+        let stays = |(cluster, backend): &(&ClusterName, &Backend)| {
+            is_used(backend) && !state.traffic.is_leaving(service, cluster, backend.node.as_ref())
+        };
+        concerned.iter().any(|(_, backend)| !fails(backend)) && !others.iter().any(stays)
     };
     let concerned = state.services.iter().filter(|(name, service)| {
         (service.global || part.node.is_some()) && part.service.as_ref().is_none_or(|part| part == *name)

@@ -1,5 +1,6 @@
 use landbridge_kvstore_schema::{LocalBackend, LocalService, NodeReport, PathReport, TrafficRecords};
 
+use super::last_backends::last_backends;
 use super::*;
 use crate::admin::backends::{Backends, UnreachableNodes};
 use crate::peers::admission::tests::node as node_record;
@@ -60,7 +61,7 @@ fn state(unreachable: &[&[&str]]) -> ServiceState {
         [node_record("b1", "172.30.2.1", "10.2.1.0/24"), node_record("b2", "172.30.2.2", "10.2.2.0/24")];
     let cart = ["10.2.1.9", "10.2.2.9"].map(|address| address.parse().unwrap());
     backends.add_peer(&cluster("b"), vec![(service("shop/cart"), cart.into())], &nodes, &unreachable);
-    ServiceState { services, backends, traffic: TrafficRecords::default() }
+    ServiceState { services, backends, traffic: TrafficRecords::default(), failing: [].into() }
 }
 
 fn part(cluster_name: &str, node_name: Option<&str>) -> Part {

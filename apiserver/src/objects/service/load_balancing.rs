@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use landbridge_kvstore_schema::{BalanceAlgorithm, ClusterName, LoadBalancing};
 
 use super::types;
-use crate::objects::annotations::{ALGORITHM, MIN_HEALTHY, ORDER, SLOW_START, WEIGHTS};
+use crate::objects::annotations::{
+    ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, MAX_CONNECTIONS, MAX_EJECTED, MAX_ERRORS,
+    MIN_HEALTHY, ORDER, SLOW_START, WEIGHTS,
+};
 use crate::objects::fields::{FieldError, FieldPath, Warnings};
 use crate::objects::service_policy::{self, FailoverSettings};
 
@@ -48,7 +51,15 @@ pub(super) fn failover_settings(
         weights: annotation(annotations, warnings, WEIGHTS, weights),
         order: annotation(annotations, warnings, ORDER, |text| service_policy::order(text.split(','))),
         min_healthy_percent: annotation(annotations, warnings, MIN_HEALTHY, service_policy::percentage),
-        slow_start_seconds: annotation(annotations, warnings, SLOW_START, service_policy::slow_start),
+        slow_start_seconds: annotation(annotations, warnings, SLOW_START, service_policy::duration),
+        connect_tries: annotation(annotations, warnings, CONNECT_TRIES, |text| {
+            service_policy::tries(service_policy::count(text)?)
+        }),
+        eject_after: annotation(annotations, warnings, EJECT_AFTER, service_policy::count),
+        ejection_seconds: annotation(annotations, warnings, EJECTION_TIME, service_policy::duration),
+        max_ejected_percent: annotation(annotations, warnings, MAX_EJECTED, service_policy::percentage),
+        max_connections: annotation(annotations, warnings, MAX_CONNECTIONS, service_policy::count),
+        max_errors_percent: annotation(annotations, warnings, MAX_ERRORS, service_policy::percentage),
     }
 }
 

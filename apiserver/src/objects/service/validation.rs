@@ -11,7 +11,8 @@ use super::load_balancer::validation::load_balancer;
 use super::load_balancing::{failover_settings, load_balancing};
 use super::types;
 use crate::objects::annotations::{
-    AFFINITY, ALGORITHM, GLOBAL, MIN_HEALTHY, ORDER, SHARED, SLOW_START, WEIGHTS,
+    AFFINITY, ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, GLOBAL, MAX_CONNECTIONS, MAX_EJECTED,
+    MAX_ERRORS, MIN_HEALTHY, ORDER, SHARED, SLOW_START, WEIGHTS,
 };
 use crate::objects::fields::{
     FieldError, FieldPath, Warnings, check_annotations, labels, namespaced_name, port, protocol,
@@ -40,7 +41,21 @@ impl Service {
         let cluster_ips = cluster_ips(spec, service_type)?;
         let external = external(&object, spec, service_type, &cluster_ips, warnings)?;
         let annotations = object.metadata.annotations.clone().unwrap_or_default();
-        let known = [AFFINITY[0], AFFINITY[1], ALGORITHM, WEIGHTS, ORDER, MIN_HEALTHY, SLOW_START];
+        let known = [
+            AFFINITY[0],
+            AFFINITY[1],
+            ALGORITHM,
+            WEIGHTS,
+            ORDER,
+            MIN_HEALTHY,
+            SLOW_START,
+            CONNECT_TRIES,
+            EJECT_AFTER,
+            EJECTION_TIME,
+            MAX_CONNECTIONS,
+            MAX_EJECTED,
+            MAX_ERRORS,
+        ];
         check_annotations(&annotations, &known, [GLOBAL, SHARED].as_flattened(), warnings);
         let found = |names: [&'static str; 2]| {
             names.into_iter().find_map(|name| Some((name, annotations.get(name)?.to_ascii_lowercase())))

@@ -60,6 +60,29 @@ pub struct GlobalServicePolicySpec {
     /// How long a backend that becomes healthy gets fewer connections than others, such as `30s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slow_start: Option<String>,
+    /// How many backends a TCP connection tries if they refuse it or do not answer. Default: 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>", range(min = 1, max = 3))]
+    pub connect_tries: Option<u32>,
+    /// After how many failures a backend is ejected for a client. 0 ejects none. Default: 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>", range(min = 0))]
+    pub eject_after: Option<u32>,
+    /// How long the first ejection of a backend takes. Default: `10s`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ejection_time: Option<String>,
+    /// The largest share of backends that is ejected for a client. Default: `50%`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^([0-9]{1,2}|100)%$"))]
+    pub max_ejected: Option<String>,
+    /// The limit of open TCP connections from one node to one backend. Default: 0, no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>", range(min = 0))]
+    pub max_connections: Option<u32>,
+    /// The status shows a problem if a larger share of tries is refused or unanswered. Default: `5%`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^([0-9]{1,2}|100)%$"))]
+    pub max_errors: Option<String>,
     /// Share of each cluster in new connections, from 0 to 1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     // Kubernetes does not know the format of u32.
@@ -124,8 +147,20 @@ impl ServicePolicy {
         // An unreadable object must not affect others, so that the watch does not parse it.
         let object = GlobalServicePolicy::deserialize(object);
         let object = object.map_err(|error| FieldPath::default().error(error.to_string()))?;
-        let GlobalServicePolicySpec { services, selector, order, min_healthy, slow_start, weights } =
-            object.spec;
+        let GlobalServicePolicySpec {
+            services,
+            selector,
+            order,
+            min_healthy,
+            slow_start,
+            weights,
+            connect_tries,
+            eject_after,
+            ejection_time,
+            max_ejected,
+            max_connections,
+            max_errors,
+        } = object.spec;
         let path = FieldPath::of(&["spec"]);
         let invalid = |field: &str| {
             let path = path.field(field);
@@ -136,6 +171,12 @@ impl ServicePolicy {
         };
         let order = order.map(|order| service_policy::order(order.iter().map(String::as_str)));
         let weights = weights.map(|weights| weights.into_iter().map(weight).collect::<Result<_, _>>());
+        let percentage = |text: Option<String>, field| {
+            text.map(|text| service_policy::percentage(&text)).transpose().map_err(invalid(field))
+        };
+        let duration = |text: Option<String>, field| {
+            text.map(|text| service_policy::duration(&text)).transpose().map_err(invalid(field))
+        };
         Ok(Self {
             name: namespaced_name(&object.metadata)?,
             services: services.iter().enumerate().map(service).collect::<Result<_, _>>()?,
@@ -143,14 +184,17 @@ impl ServicePolicy {
             failover: FailoverSettings {
                 weights: weights.transpose().map_err(invalid("weights"))?,
                 order: order.transpose().map_err(invalid("order"))?,
-                min_healthy_percent: min_healthy
-                    .map(|text| service_policy::percentage(&text))
+                min_healthy_percent: percentage(min_healthy, "minHealthy")?,
+                slow_start_seconds: duration(slow_start, "slowStart")?,
+                connect_tries: connect_tries
+                    .map(service_policy::tries)
                     .transpose()
-                    .map_err(invalid("minHealthy"))?,
-                slow_start_seconds: slow_start
-                    .map(|text| service_policy::slow_start(&text))
-                    .transpose()
-                    .map_err(invalid("slowStart"))?,
+                    .map_err(invalid("connectTries"))?,
+                eject_after,
+                ejection_seconds: duration(ejection_time, "ejectionTime")?,
+                max_ejected_percent: percentage(max_ejected, "maxEjected")?,
+                max_connections,
+                max_errors_percent: percentage(max_errors, "maxErrors")?,
             },
         })
     }

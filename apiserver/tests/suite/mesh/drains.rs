@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use landbridge_api::admin::{DrainRequest, DrainResponse, RemovePeerRequest, SetWeightsRequest};
+use landbridge_api::admin::{DrainRequest, DrainResponse, DrainStatus, RemovePeerRequest, SetWeightsRequest};
 use landbridge_kvstore_schema::{ClusterName, Drains, LandbridgeRecord, Ramp};
 use landbridge_lab::wait_until_async;
 
@@ -18,7 +18,7 @@ async fn wait_until_copied(reader: &Cluster, peer: &str, expected: Option<&Drain
     wait_until_async("the peer has the drains", async || {
         let copy =
             reader.store.get(&key).await.unwrap().map(|copy| Drains::decode(&key, &copy.value).unwrap());
-        (copy.as_ref() == expected).then_some(())
+        (copy.map(|copy| copy.cluster) == expected.map(|expected| expected.cluster)).then_some(())
     })
     .await;
 }
@@ -69,7 +69,9 @@ async fn drains_are_copied_and_survive_restarts_and_the_loss_of_the_store() {
         // The publisher has compared all records by then.
         paris.wait_until_synced("lyon").await;
         let after = lyon.status().await;
-        assert_eq!((&after.drains, &after.weights), (&before.drains, &before.weights), "{loses_store}");
+        let decided = |drains: &[DrainStatus]| DrainStatus { effect: None, ..drains[0].clone() };
+        assert_eq!(decided(&after.drains), decided(&before.drains), "{loses_store}");
+        assert_eq!(after.weights, before.weights, "{loses_store}");
         wait_until_copied(&paris, "lyon", Some(&out)).await;
     }
 

@@ -45,5 +45,12 @@ async fn targets_are_checked_and_nodes_without_an_agent_are_named() {
         assert!(node.node == "paris1" && node.reason.contains("does not respond"), "{node:?}");
     }
     assert_eq!(faults.list(ListRequest {}).await.unwrap().into_inner().faults, []);
-    assert!(!faults.remove(RemoveRequest { id: "drill".to_owned() }).await.unwrap().into_inner().removed);
+    assert!(
+        !faults
+            .remove(RemoveRequest { id: "drill".to_owned(), stop: false })
+            .await
+            .unwrap()
+            .into_inner()
+            .removed
+    );
 }

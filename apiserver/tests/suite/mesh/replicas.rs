@@ -366,7 +366,8 @@ async fn a_drill_isolates_the_leader_of_the_store() {
         faults(number).await.inject(request.clone()).await.unwrap();
     }
     assert!(!paris.status(other).await.replicas[leader].ready);
-    let removed = faults(other).await.remove(RemoveRequest { id: "drill".to_owned() }).await.unwrap();
+    let removed =
+        faults(other).await.remove(RemoveRequest { id: "drill".to_owned(), stop: false }).await.unwrap();
     assert!(removed.into_inner().removed);
     paris.until_ready(leader).await;
 }

@@ -117,8 +117,11 @@ fn dnat(ctx: &TcContext) -> Outcome {
     let mut backend = ServiceFlow::default();
     let is_service = match find_backend(ctx, &mut flow, Client::EXTERNAL, &mut backend) {
         // If other nodes have backends, a load balancer may send the client's next attempt there. kube-proxy is silent, too.
-        Err(Reason::NO_SERVICE_BACKEND) if !has_backends_elsewhere(&flow) => {
-            return drop_with_error(ctx, &flow, IcmpError::PortUnreachable, Reason::NO_SERVICE_BACKEND);
+        Err(reason)
+            if reason == Reason::CONNECTION_LIMIT
+                || reason == Reason::NO_SERVICE_BACKEND && !has_backends_elsewhere(&flow) =>
+        {
+            return drop_with_error(ctx, &flow, IcmpError::PortUnreachable, reason);
         }
         found => found.or_drop(IN)?,
     };

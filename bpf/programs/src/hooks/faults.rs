@@ -27,6 +27,8 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{is_direct, overlay_interface, to_underlay};
+use crate::hooks::tcp::count_refusal;
+use crate::packet::answers::is_tried_again;
 use crate::packet::frame::{
     DROP, Dropped, OrDrop, Outcome, PASS, apply_hop, arrival_interface, finish, interface, mac_addresses_of,
     mark, read_packet, redirect_to_endpoint,
@@ -165,11 +167,15 @@ fn send(ctx: &TcContext) -> Outcome {
 /// Pods whose packets are translated (`--host-sockets-only`) ignore the answer, because it has the address of the backend.
 #[inline(always)]
 fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
+    if is_tried_again(ctx, flow) {
+        return Err(Dropped { reason: Reason::INJECTED_BY_DRILL, direction: OUT });
+    }
     let error = IcmpError::PortUnreachable;
     if !reply_with_error_from(ctx, flow, ErrorSource::Called, error, Reason::INJECTED_BY_DRILL, OUT) {
         return Ok(DROP);
     }
     let Some(sender) = endpoint(&flow.source) else {
+        count_refusal(ctx.skb.skb, flow);
         // The node itself. Its loopback interface accepts frames to this address.
         ctx.store(0, &[0u32; 3], 0).map_err(|_| Reason::WRITE_FAILED).or_drop(IN)?;
         // SAFETY: the helper takes two numbers.

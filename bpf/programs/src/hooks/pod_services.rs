@@ -63,20 +63,17 @@ fn dnat(ctx: &TcContext) -> Outcome {
     }
     let mut receiver = ServiceFlow::default();
     let has_receiver = match find_backend(ctx, &mut flow, Client::pod(sender), &mut receiver) {
-        Err(Reason::NO_SERVICE_BACKEND) => None,
+        Err(reason @ (Reason::NO_SERVICE_BACKEND | Reason::CONNECTION_LIMIT)) => Err(reason),
         // In a service CIDR, but no service has this address and port. Replies go to a host that has such an address
         // nevertheless.
-        Ok(false) if is_unused(&flow.destination) && !is_reply(&flow, sender) => None,
-        found => Some(found.or_drop(OUT)?),
+        Ok(false) if is_unused(&flow.destination) && !is_reply(&flow, sender) => {
+            Err(Reason::NO_SERVICE_BACKEND)
+        }
+        found => Ok(found.or_drop(OUT)?),
     };
-    let Some(has_receiver) = has_receiver else {
-        return Ok(drop_with_error(
-            ctx,
-            &flow,
-            sender,
-            IcmpError::PortUnreachable,
-            Reason::NO_SERVICE_BACKEND,
-        ));
+    let has_receiver = match has_receiver {
+        Ok(has_receiver) => has_receiver,
+        Err(reason) => return Ok(drop_with_error(ctx, &flow, sender, IcmpError::PortUnreachable, reason)),
     };
     if has_receiver {
         if let Some(error) =

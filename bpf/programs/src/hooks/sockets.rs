@@ -29,6 +29,7 @@ use crate::services::sockets::{
     connect_translation, find_session, forget_connect, forget_sessions, forget_udp_peer, may_be_own,
     store_connect, store_udp_peer, udp_peer,
 };
+use crate::services::tries::{count_failure, for_node};
 use crate::services::{find_service, has_backend_of, select_backend};
 use crate::state::metrics::count;
 
@@ -140,7 +141,11 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     if !may_stay || has_backend_of(service, &translation) == 0 {
         // Messages without a session go to the same backend while the backends stay the same.
         let number = if connects { random } else { (cookie.wrapping_mul(SPREAD) >> 32) as u32 };
-        let chosen = select_backend(&key, service, namespace, number, !connects);
+        let mut chosen = select_backend(&key, service, namespace, number, !connects);
+        // The packets of pods leave an ejected backend, see `tries`.
+        if connects && protocol == protocol::TCP && !is_of_pod() {
+            chosen = chosen.and_then(|first| for_node(service, first));
+        }
         // An IPv4 socket cannot connect to an IPv6 address.
         let Some(chosen) = chosen.filter(|chosen| family == Family::V6 || chosen.address.ipv4().is_some())
         else {
@@ -150,6 +155,7 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
                 return PROCEED;
             }
             (translation.backend, translation.backend_port) = Default::default();
+            count_failure(service);
             return refuse(ctx, cookie, protocol, &translation);
         };
         (translation.backend, translation.backend_port) = (chosen.address, chosen.port);

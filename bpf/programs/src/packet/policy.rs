@@ -9,6 +9,7 @@ use landbridge_bpf_verdict::packet::tcp;
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, admit, conntrack::to_nanoseconds};
 
 use crate::config::cluster_shift;
+use crate::packet::answers::after_check;
 use crate::packet::events;
 use crate::state::tables::{Maps, to_result};
 
@@ -36,7 +37,7 @@ pub fn check_endpoint(
             number | u64::from(peer) << 32,
         );
     }
-    to_status(number)
+    to_status(after_check(ctx, flow, endpoint.tag(), is_ingress, number))
 }
 
 /// See [`check_endpoint`]. Returns the drop reason, or the [`ConntrackStatus`] in the second byte.

@@ -12,6 +12,7 @@ use landbridge_bpf_maps::{
 use landbridge_bpf_verdict::{
     Candidates, Connections, ConntrackStatus, Flow, Fragment, Fragments, ServiceFlows,
     conntrack::to_nanoseconds,
+    handshake::is_whole_syn,
     packet::protocol,
     selection::{Request, Services},
     service_nat::{
@@ -21,9 +22,11 @@ use landbridge_bpf_verdict::{
     stack::reloaded,
 };
 
+use crate::packet::answers::check_external_reply;
 use crate::packet::events::trace_translation;
 use crate::packet::rewrite::{End, rewrite, rewrite_sender};
 use crate::services::sockets::{called_service, translation_of_sender};
+use crate::services::tries::{self, EXISTING, NEW, count_failure};
 use crate::services::{
     Maps as ServiceMaps, advance_turn, find_service, has_backend_of, is_allowed_source, is_service,
 };
@@ -31,10 +34,6 @@ use crate::state::connections::track_reply;
 use crate::state::owners::Slot;
 use crate::state::service_flows::forget_service_flow_global;
 use crate::state::tables::{Maps, to_result};
-
-/// Results that are no drop reasons: the backend is known; the connection is new.
-const EXISTING: u64 = 256;
-const NEW: u64 = 257;
 
 /// The client of a service: a pod of this node, by its [tag](Endpoint::tag), or an external one with tag 0.
 #[derive(Clone, Copy)]
@@ -77,12 +76,17 @@ pub fn is_for_service(flow: &mut Flow, client: Client) -> bool {
     is_for_service_global(flow, client.0) != 0
 }
 
-/// Whether a packet comes from a connected UDP socket whose backend has left the service, now or earlier. Fills in the
-/// ports of a fragment.
+/// Whether a packet does not go to the backend that its socket is connected to: that of a UDP socket has left the service, or
+/// a TCP connection has tried another one. Fills in the ports of a fragment.
 #[inline(always)]
 pub fn has_lost_backend(ctx: &TcContext, flow: &mut Flow, sender: &Endpoint) -> bool {
-    flow.policy_protocol == protocol::UDP
-        && has_lost_backend_global(ctx.skb.skb, flow, sender.tag().into()) != 0
+    match flow.protocol {
+        protocol::TCP => Maps.fill_in_ports(flow).is_ok() && tries::has_other_backend(ctx, flow, sender),
+        _ => {
+            flow.policy_protocol == protocol::UDP
+                && has_lost_backend_global(ctx.skb.skb, flow, sender.tag().into()) != 0
+        }
+    }
 }
 
 /// Returns the receiver of a packet in `receiver`: the backend of a service, the sending pod itself, or the destination with
@@ -97,14 +101,25 @@ pub fn find_backend(
     client: Client,
     receiver: &mut ServiceFlow,
 ) -> Result<bool, Reason> {
-    let mut number = find_backend_global(ctx.skb.skb, flow, client.0, receiver);
-    if number == NEW {
-        number = assign_backend_global(ctx.skb.skb, flow, client.0, receiver);
+    // 0 stands for a packet to no service.
+    let (mut number, mut is_redirected) = (0, tries::is_redirected(ctx, flow));
+    if !is_redirected {
+        number = find_backend_global(ctx.skb.skb, flow, client.0, receiver);
+        if number == NEW {
+            number = assign_backend_global(ctx.skb.skb, flow, client.0, receiver);
+            is_redirected = number == NEW && tries::begin(ctx, flow, client.scope(), receiver);
+            if number == NEW && !is_redirected {
+                trace_translation(flow, receiver);
+            }
+        } else if number == 0 && client.is_pod() {
+            number = find_alias_global(flow, client.0, receiver);
+        }
+    }
+    if is_redirected {
+        number = tries::redirect(ctx, flow, client.tag(), receiver);
         if number == NEW {
             trace_translation(flow, receiver);
         }
-    } else if number == 0 && client.is_pod() {
-        number = find_alias_global(flow, client.0, receiver);
     }
     if number == NEW {
         let is_stored = own_service_flow_global(flow, client.0, receiver) != 0
@@ -167,7 +182,7 @@ pub fn reverse_dnat(ctx: &TcContext, flow: &mut Flow, receiver: &Endpoint) -> Re
 /// client did not call a service.
 ///
 /// # Errors
-/// [`Reason::WRITE_FAILED`] if the packet cannot be changed.
+/// [`Reason::WRITE_FAILED`] if the packet cannot be changed; [`Reason::TRIED_ELSEWHERE`].
 #[inline(always)]
 pub fn reverse_dnat_external(ctx: &TcContext, flow: &mut Flow) -> Result<Option<ConntrackStatus>, Reason> {
     let mut service = ServiceFlow::default();
@@ -177,6 +192,7 @@ pub fn reverse_dnat_external(ctx: &TcContext, flow: &mut Flow) -> Result<Option<
     // Later fragments arrive with the same addresses as this one, before translation.
     Maps.remember_ports(flow);
     let status = track_reply(flow);
+    check_external_reply(ctx, flow, status)?;
     rewrite_sender(ctx, flow, &service.address, service.port)?;
     rewrite_client_port(ctx, flow, End::Destination, &mut service)?;
     Ok(Some(status))
@@ -238,7 +254,7 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
         return 0;
     }
     let Some(socket) = translation_of_sender(skb, flow) else { return 0 };
-    let Some(service) = find_service(&mut called_service(socket)) else { return 0 };
+    let Some(service) = find_service(&mut called_service(socket, protocol::UDP)) else { return 0 };
     let has_moved = || Maps.service_flow(&request_key(reloaded(flow), tag as u16)).is_some();
     u64::from(has_backend_of(service, socket) == 0 || has_moved())
 }
@@ -252,7 +268,9 @@ fn find_called(
     key: &mut ServiceKey,
 ) -> Option<*mut ServiceEntry> {
     find_service(key).or_else(|| {
-        let has_socket = client.is_pod() && key_of_socket_global(skb, flow, key) != 0;
+        let has_socket = client.is_pod()
+            && flow.policy_protocol == protocol::UDP
+            && key_of_socket_global(skb, flow, key) != 0;
         if has_socket { find_service(key) } else { None }
     })
 }
@@ -264,7 +282,7 @@ pub extern "C" fn key_of_socket_global(skb: *mut __sk_buff, flow: *const Flow, k
     // SAFETY: null or valid (see `tables`), and the caller lends the key.
     let (Some(flow), Some(key)) = (unsafe { flow.as_ref() }, unsafe { key.as_mut() }) else { return 0 };
     let Some(socket) = translation_of_sender(skb, flow) else { return 0 };
-    *key = called_service(socket);
+    *key = called_service(socket, protocol::UDP);
     1
 }
 
@@ -341,7 +359,12 @@ pub extern "C" fn assign_backend_global(
             }
             NEW
         }
-        Err(reason) => u64::from(reason.0),
+        Err(reason) => {
+            if is_whole_syn(flow) && client.is_pod() {
+                count_failure(service);
+            }
+            u64::from(reason.0)
+        }
     }
 }
 

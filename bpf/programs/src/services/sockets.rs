@@ -17,7 +17,7 @@ use aya_ebpf::{
 use landbridge_bpf_maps::{
     CONNECTED_LEN, ConnectedSocket, LruMap, ServiceKey, SocketTranslation, UdpPeerKey,
 };
-use landbridge_bpf_verdict::{Flow, packet::protocol, stack::reloaded};
+use landbridge_bpf_verdict::{Flow, stack::reloaded};
 
 use crate::state::metrics::is_written;
 use crate::state::tables::endpoint;
@@ -86,12 +86,9 @@ pub fn connect_translation(socket: u64) -> Option<SocketTranslation> {
     }
 }
 
-/// Returns the translation of the connected UDP socket that has sent a packet to its backend.
+/// Returns the translation of the connected socket that has sent a packet to its backend.
 #[inline(always)]
 pub fn translation_of_sender(skb: *mut __sk_buff, flow: &Flow) -> Option<&'static SocketTranslation> {
-    if flow.policy_protocol != protocol::UDP {
-        return None;
-    }
     // SAFETY: the helper takes the context. A packet keeps its socket on the way through a veth pair.
     let socket = unsafe { bpf_get_socket_cookie(skb.cast()) };
     let slot = CONNECTED.get(ConnectedSocket::index(socket)).filter(|_| socket != 0)?;
@@ -133,11 +130,11 @@ pub fn may_be_own(caller: *mut bpf_sock_addr, translation: &SocketTranslation) -
     true
 }
 
-/// The key of the service that a UDP socket has called.
+/// The key of the service that a socket has called.
 #[inline(always)]
-pub const fn called_service(translation: &SocketTranslation) -> ServiceKey {
+pub const fn called_service(translation: &SocketTranslation, protocol: u8) -> ServiceKey {
     let SocketTranslation { service: address, service_port: port, .. } = *translation;
-    ServiceKey { address, port, protocol: protocol::UDP, scope: ServiceKey::INTERNAL }
+    ServiceKey { address, port, protocol, scope: ServiceKey::INTERNAL }
 }
 
 #[inline(always)]

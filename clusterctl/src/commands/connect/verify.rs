@@ -122,8 +122,12 @@ impl View<'_> {
             .map(|path| (path.node.as_str(), path))
             .collect();
         let (mut round_trips, mut silent, mut unlisted) = (Vec::new(), Vec::new(), Vec::new());
+        let mut unproven = Vec::new();
         for target in reporting(self.other).map(|node| node.name.as_str()) {
             match listed.get(target) {
+                Some(path) if path.reachable && path.round_trip_micros > 0 && path.fault == "unproven" => {
+                    unproven.push(target);
+                }
                 Some(path) if path.reachable && path.round_trip_micros > 0 => {
                     round_trips.push(path.round_trip_micros);
                 }
@@ -135,15 +139,32 @@ impl View<'_> {
             None => silent.append(&mut unlisted),
             Some(omitted) if silent.is_empty() && unlisted.len() > omitted.replying as usize => {
                 let count = unlisted.len() - omitted.replying as usize;
-                return Err(format!("node {name} gets no response from {count} nodes of cluster {other}"));
+                return Err(format!("node {name} {NO_RESPONSE} {count} nodes of cluster {other}"));
             }
             Some(omitted) => round_trips.push(omitted.longest_round_trip_micros),
         }
-        if silent.is_empty() {
-            Ok(round_trips)
+        if !silent.is_empty() {
+            Err(format!("node {name} {NO_RESPONSE} {}", silent.join(", ")))
+        } else if !unproven.is_empty() {
+            Err(format!("{LARGE_PACKETS} between node {name} and {}", unproven.join(", ")))
         } else {
-            Err(format!("node {name} gets no response from {}", silent.join(", ")))
+            Ok(round_trips)
         }
+    }
+}
+
+const NO_RESPONSE: &str = "gets no response from";
+const LARGE_PACKETS: &str = "full-size packets do not pass";
+
+/// Returns the next step for the errors of [`verify`].
+pub(super) fn advice(missing: &[String]) -> &'static str {
+    let has = |phrase| missing.iter().any(|text| text.contains(phrase));
+    if has(NO_RESPONSE) {
+        "allow the tunnel between all nodes of both clusters (UDP port 8472 by default), or the pod CIDRs with direct routing"
+    } else if has(LARGE_PACKETS) {
+        "set --mtu of all agents (chart value `MTU`) to the size that the network between the clusters carries"
+    } else {
+        "see `clusterctl status` and the logs of both apiservers"
     }
 }
 
@@ -159,6 +180,7 @@ mod tests {
             node: format!("{cluster}{number}"),
             reachable: true,
             round_trip_micros: 100 * number,
+            ..Path::default()
         }
     }
 
@@ -250,6 +272,9 @@ mod tests {
             missing(|a| a.nodes[0].synced_peers.clear()),
             "node a1 does not have all records of cluster b yet"
         );
+        let small_only = missing(|a| a.nodes[0].paths[1].fault = "unproven".to_owned());
+        assert_eq!(small_only, "full-size packets do not pass between node a1 and b2");
+        assert!(advice(&[small_only]).contains("--mtu"));
         assert_eq!(missing(|a| a.nodes[0].paths[1].reachable = false), "node a1 gets no response from b2");
         assert_eq!(
             missing(|a| a.nodes[0].paths[0].round_trip_micros = 0),

@@ -47,6 +47,9 @@ pub(crate) struct FaultArgs {
     /// Refuse all connections to the backends of the service in a cluster
     #[arg(long, value_name = "CLUSTER", add = clusters())]
     refuse_backends: Option<String>,
+    /// Take the backends of the service in a cluster away, as if their pods were gone. Also for the clients of that cluster
+    #[arg(long, value_name = "CLUSTER", add = clusters())]
+    remove_backends: Option<String>,
     /// Isolate the leader of a cluster's store from the other members
     #[arg(long, value_name = "CLUSTER", add = clusters())]
     store_leader: Option<String>,
@@ -186,6 +189,9 @@ pub(crate) enum DrillFault {
         cluster: String,
         delay: Option<Duration>,
     },
+    RemovedBackends {
+        cluster: String,
+    },
     StoreLeader {
         cluster: String,
     },
@@ -215,6 +221,8 @@ impl FaultArgs {
             DrillFault::Backends { cluster: cluster.clone(), delay: Some(value.0) }
         } else if let Some(cluster) = &self.refuse_backends {
             DrillFault::Backends { cluster: cluster.clone(), delay: None }
+        } else if let Some(cluster) = &self.remove_backends {
+            DrillFault::RemovedBackends { cluster: cluster.clone() }
         } else if let Some(cluster) = &self.store_leader {
             DrillFault::StoreLeader { cluster: cluster.clone() }
         } else {
@@ -245,7 +253,9 @@ impl DrillFault {
         let names: Vec<&mut String> = match self {
             Self::Packets { place: Where::Place(place), .. } => vec![&mut place.cluster],
             Self::Packets { place: Where::Link(link), .. } => vec![&mut link.from, &mut link.to],
-            Self::Backends { cluster, .. } | Self::StoreLeader { cluster } => vec![cluster],
+            Self::Backends { cluster, .. }
+            | Self::RemovedBackends { cluster }
+            | Self::StoreLeader { cluster } => vec![cluster],
         };
         for name in names {
             *name = own_name(name);
@@ -258,17 +268,28 @@ impl DrillFault {
             Self::Packets { place: Where::Place(place), .. } => &place.cluster,
             Self::Packets { place: Where::Link(link), .. } if link.to == client => &link.from,
             Self::Packets { place: Where::Link(link), .. } => &link.to,
-            Self::Backends { cluster, .. } | Self::StoreLeader { cluster } => cluster,
+            Self::Backends { cluster, .. }
+            | Self::RemovedBackends { cluster }
+            | Self::StoreLeader { cluster } => cluster,
         }
     }
 
-    /// The cluster whose backends clients should avoid. `None` if only some of its backends have the fault.
-    pub(crate) fn avoided_cluster(&self, client: &str) -> Option<&str> {
+    /// The cluster or node whose backends the clients in cluster `client` should avoid, as `CLUSTER[/NODE]`. `None` if the
+    /// fault is not about backends, or cuts these clients off from all other clusters.
+    pub(crate) fn avoided(&self, client: &str) -> Option<String> {
         match self {
-            Self::Packets { place: Where::Place(Place { node: Some(_), .. }), .. }
-            | Self::StoreLeader { .. } => None,
-            _ => Some(self.cluster(client)),
+            Self::Packets { place: Where::Place(Place { cluster, node: Some(node) }), .. } => {
+                Some(format!("{cluster}/{node}"))
+            }
+            Self::StoreLeader { .. } => None,
+            _ if self.isolates(client) => None,
+            _ => Some(self.cluster(client).to_owned()),
         }
+    }
+
+    /// Whether the fault is between the cluster `client` and all others.
+    pub(crate) fn isolates(&self, client: &str) -> bool {
+        matches!(self, Self::Packets { place: Where::Place(Place { cluster, node: None }), .. } if cluster == client)
     }
 
     /// Whether clients lose the backends: only then others have to take over.
@@ -277,7 +298,7 @@ impl DrillFault {
             Self::Packets { disturbance: Disturbance::Loss(loss), .. } => *loss >= OUTAGE_LOSS,
             Self::Packets { disturbance: Disturbance::Delay(delay), .. }
             | Self::Backends { delay: Some(delay), .. } => *delay >= OUTAGE_DELAY,
-            Self::Backends { delay: None, .. } => true,
+            Self::Backends { delay: None, .. } | Self::RemovedBackends { .. } => true,
             Self::StoreLeader { .. } => false,
         }
     }
@@ -322,12 +343,13 @@ impl DrillFault {
                 let injecting = is_connected.then(|| link.from.clone()).into_iter().collect();
                 (injecting, fault(remote(&link.to, None, ""), disturbance.effect(*one_way)))
             }
-            Self::Backends { cluster, delay } => {
+            Self::Backends { cluster, .. } | Self::RemovedBackends { cluster } => {
                 let mut injecting = peers_of(cluster);
                 injecting.push(cluster.clone());
-                let effect = match delay {
-                    Some(delay) => Disturbance::Delay(*delay).effect(false),
-                    None => Effect { refuse: true, ..Effect::default() },
+                let effect = match self {
+                    Self::Backends { delay: Some(delay), .. } => Disturbance::Delay(*delay).effect(false),
+                    Self::Backends { .. } => Effect { refuse: true, ..Effect::default() },
+                    _ => Effect { withdraw: true, ..Effect::default() },
                 };
                 (injecting, fault(remote(cluster, None, service), effect))
             }
@@ -399,7 +421,10 @@ impl fmt::Display for DrillFault {
             }
             Self::Backends { cluster, delay: Some(delay) } => {
                 let delay = humantime::format_duration(*delay);
-                write!(f, "the backends in cluster {} respond {delay} later", escaped(cluster))
+                write!(f, "each packet to the backends in cluster {} takes {delay} longer", escaped(cluster))
+            }
+            Self::RemovedBackends { cluster } => {
+                write!(f, "the backends in cluster {} are gone", escaped(cluster))
             }
             Self::StoreLeader { cluster } => {
                 write!(f, "the leader of the store of cluster {} is isolated", escaped(cluster))

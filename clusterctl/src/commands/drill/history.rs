@@ -2,7 +2,7 @@
 
 use std::env;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -43,27 +43,18 @@ impl Folder {
         Ok(path)
     }
 
-    /// Saves a report under the next free ID of its day. Returns the path without the ending.
+    /// Saves a report. One without an ID gets the next free one of its day. Returns the path without the ending.
     pub(super) fn save(&self, report: &mut Report) -> anyhow::Result<PathBuf> {
         let folder = self.create()?;
-        let day = report.started.get(..10).unwrap_or("drill").to_owned();
-        for number in 1..MAX_PER_DAY {
-            report.id = format!("{day}-{number}");
-            let path = folder.join(&report.id);
-            let json = path.with_extension("json");
-            match File::create_new(&json) {
-                Ok(mut file) => {
-                    let text = serde_json::to_string_pretty(report).context("cannot write the report")?;
-                    file.write_all(text.as_bytes())
-                        .and_then(|()| fs::write(path.with_extension("html"), page(report)))
-                        .with_context(|| format!("cannot write the report {}", path.display()))?;
-                    return Ok(path);
-                }
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                Err(error) => return Err(error).with_context(|| format!("cannot create {}", json.display())),
-            }
+        if report.id.is_empty() {
+            report.id = reserve_id(&folder, report.started.get(..10).unwrap_or("drill"))?;
         }
-        bail!("{} has {MAX_PER_DAY} reports of {day}; remove some", folder.display())
+        let path = folder.join(&report.id);
+        let text = serde_json::to_string_pretty(report).context("cannot write the report")?;
+        fs::write(path.with_extension("json"), text)
+            .and_then(|()| fs::write(path.with_extension("html"), page(report)))
+            .with_context(|| format!("cannot write the report {}", path.display()))?;
+        Ok(path)
     }
 
     /// Reads all reports, the latest last. Also returns the names of files that cannot be read.
@@ -110,6 +101,19 @@ impl Folder {
     }
 }
 
+/// Creates the file for the next report of a day, and returns its ID.
+fn reserve_id(folder: &Path, day: &str) -> anyhow::Result<String> {
+    for id in (1..MAX_PER_DAY).map(|number| format!("{day}-{number}")) {
+        let json = folder.join(&id).with_extension("json");
+        match File::create_new(&json) {
+            Ok(_) => return Ok(id),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error).with_context(|| format!("cannot create {}", json.display())),
+        }
+    }
+    bail!("{} has {MAX_PER_DAY} reports of {day}; remove some", folder.display())
+}
+
 fn read(path: &Path) -> anyhow::Result<Report> {
     let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let report: Report = serde_json::from_slice(&text)
@@ -132,7 +136,7 @@ mod tests {
         assert!(history.find("latest").unwrap_err().to_string().contains("no report yet"));
         let ids: Vec<_> = (0..3)
             .map(|minute| {
-                let mut report = report();
+                let mut report = Report { id: String::new(), ..report() };
                 report.started = format!("2026-11-20T15:0{minute}:00Z");
                 history.save(&mut report).unwrap();
                 report.id

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::fmt;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, anyhow, bail};
@@ -14,6 +15,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::client::admin::Cluster;
+use crate::terminal::reading::SUMMARY;
 
 /// The fault ends after this time if this program dies.
 pub(super) const LEASE: Duration = Duration::from_secs(10);
@@ -27,6 +29,18 @@ pub(super) struct Lease {
     /// All known clusters. None of them may have the fault of another drill.
     clusters: Vec<Cluster>,
 }
+
+/// The error of a drill after `clusterctl drill stop`.
+#[derive(Debug)]
+pub(super) struct Stopped;
+
+impl fmt::Display for Stopped {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("somebody has stopped the drill")
+    }
+}
+
+impl std::error::Error for Stopped {}
 
 struct Injection {
     cluster: Cluster,
@@ -43,7 +57,10 @@ impl Injection {
         let request = InjectRequest { fault: Some(self.fault.clone()), lease_millis, dry_run };
         let response = timeout(CALL_TIMEOUT, self.client().inject(request)).await;
         let response = response.map_err(|_| anyhow!("cluster {} does not respond", self.cluster))?;
-        Ok(response.map_err(|status| self.cluster.error(&status))?.into_inner())
+        match response {
+            Err(status) if status.code() == Code::Aborted => Err(Stopped.into()),
+            response => Ok(response.map_err(|status| self.cluster.error(&status))?.into_inner()),
+        }
     }
 
     /// Extends the lease. Fails if a node does not, unless it is one of `missing`.
@@ -162,6 +179,7 @@ impl Lease {
                     let age = renewed.elapsed();
                     match response {
                         Ok(()) => renewed = asked,
+                        Err(error) if error.is::<Stopped>() => return Err(error),
                         Err(error) if age + RENEWAL_INTERVAL + CALL_TIMEOUT > LEASE => {
                             return Err(error.context("cannot renew the fault"));
                         }
@@ -177,10 +195,25 @@ impl Lease {
         }
     }
 
+    /// Returns how many connections of real clients the agent of each node has closed so far. Silent clusters are missing.
+    pub(super) async fn aborted_connections(&self) -> BTreeMap<(String, String), u64> {
+        let statuses = self
+            .clusters
+            .iter()
+            .map(async |cluster| timeout(CALL_TIMEOUT, cluster.api.clone().get_status(SUMMARY)).await);
+        let statuses =
+            join_all(statuses).await.into_iter().flatten().flatten().map(tonic::Response::into_inner);
+        let nodes = statuses.flat_map(|status| {
+            let reporting = status.nodes.into_iter().filter(|node| node.reporting);
+            reporting.map(move |node| ((status.cluster.clone(), node.name), node.aborted_connections))
+        });
+        nodes.collect()
+    }
+
     /// Ends the fault in all clusters.
     pub(super) async fn remove(&self) -> anyhow::Result<()> {
         let remove = async |injection: &Injection| {
-            let request = RemoveRequest { id: injection.fault.id.clone() };
+            let request = RemoveRequest { id: injection.fault.id.clone(), stop: false };
             let removed = timeout(CALL_TIMEOUT, injection.client().remove(request)).await;
             match removed {
                 Err(_) => Err(anyhow!("cluster {} does not respond", injection.cluster)),

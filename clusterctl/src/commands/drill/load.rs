@@ -1,11 +1,13 @@
 //! Reads the calls that an agent makes for a drill.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_api::load::load_client::LoadClient;
 use landbridge_api::load::{self, Outcome, RunRequest, RunResponse};
+use landbridge_kvstore_schema::IpPrefix;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -29,14 +31,22 @@ pub(super) struct Load {
     /// The node that calls.
     pub(super) node: String,
     names: BTreeSet<Arc<str>>,
+    /// The node with the fault, as `CLUSTER/NODE`, and its addresses.
+    target_node: Option<(String, Vec<IpPrefix>)>,
     pub(super) calls: Vec<Call>,
+    /// Long-lived connections that have broken.
+    pub(super) broken: Vec<Call>,
     /// Calls that the agent left out, because too many were open.
     pub(super) skipped: u32,
 }
 
 impl Load {
     /// Starts the load, and waits for the first response.
-    pub(super) async fn start(cluster: &Cluster, request: RunRequest) -> anyhow::Result<Self> {
+    pub(super) async fn start(
+        cluster: &Cluster,
+        request: RunRequest,
+        target_node: Option<(String, Vec<IpPrefix>)>,
+    ) -> anyhow::Result<Self> {
         let mut client = LoadClient::new(cluster.channel.clone());
         let responses = client.run(request).await.map_err(|status| cluster.error(&status))?;
         let start = Instant::now();
@@ -58,7 +68,9 @@ impl Load {
             start,
             node: String::new(),
             names: BTreeSet::new(),
+            target_node,
             calls: Vec::new(),
+            broken: Vec::new(),
             skipped: 0,
         };
         load.read().await?;
@@ -83,6 +95,10 @@ impl Load {
             let call = self.call(call);
             self.calls.push(call);
         }
+        for connection in response.broken {
+            let connection = self.call(connection);
+            self.broken.push(connection);
+        }
         Ok(count)
     }
 
@@ -96,12 +112,17 @@ impl Load {
             Outcome::HttpError => Some(Cause::HttpError),
             Outcome::Other => Some(Cause::Other),
         };
+        let backend = call.backend.parse::<SocketAddr>().ok();
+        let has = |ranges: &[IpPrefix]| {
+            backend.is_some_and(|backend| ranges.iter().any(|range| range.contains(backend.ip())))
+        };
+        let node = self.target_node.as_ref().filter(|(_, ranges)| has(ranges)).map(|(node, _)| node.clone());
         Call {
             start: Duration::from_micros(call.start_micros),
             duration: Duration::from_micros(call.duration_micros.into()),
             error,
             cluster: self.name(call.cluster),
-            backend: self.name(call.backend),
+            node: self.name(node.unwrap_or_default()),
         }
     }
 

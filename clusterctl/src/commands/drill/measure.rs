@@ -7,7 +7,7 @@
 //!                ├ recover ───┤ end of the last failed call
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,13 +55,18 @@ pub(crate) struct Call {
     pub(crate) error: Option<Cause>,
     /// Cluster of the backend, empty without one.
     pub(crate) cluster: Arc<str>,
-    /// Address of the backend, empty without one.
-    pub(crate) backend: Arc<str>,
+    /// `CLUSTER/NODE` of the backend if that node has the fault, otherwise empty.
+    pub(crate) node: Arc<str>,
 }
 
 impl Call {
     fn end(&self) -> Duration {
         self.start + self.duration
+    }
+
+    /// Whether its backend is in a `CLUSTER[/NODE]`.
+    pub(crate) fn is_to(&self, place: &str) -> bool {
+        *self.cluster == *place || *self.node == *place
     }
 
     /// The time that decides about the phase of the call: its start. But a call that is open when the fault begins may be
@@ -137,7 +142,7 @@ pub(crate) struct Summary {
     pub(crate) calls: u32,
     pub(crate) errors: u32,
     pub(crate) causes: BTreeMap<Cause, u32>,
-    /// Calls by cluster of the backend. Those without a backend are missing.
+    /// Successful calls by cluster of the backend.
     pub(crate) clusters: BTreeMap<String, u32>,
     /// Of successful calls.
     pub(crate) latency: Latency,
@@ -175,7 +180,7 @@ impl Summary {
                 }
                 None => durations.push(u64::try_from(call.duration.as_micros()).unwrap_or(u64::MAX)),
             }
-            if !call.cluster.is_empty() {
+            if call.error.is_none() && !call.cluster.is_empty() {
                 *summary.clusters.entry(call.cluster.to_string()).or_default() += 1;
             }
         }
@@ -183,7 +188,7 @@ impl Summary {
         summary
     }
 
-    /// Share of a cluster in the calls with a backend, in percent.
+    /// Share of a cluster in the successful calls, in percent.
     pub(crate) fn share(&self, cluster: &str) -> f64 {
         let all: u32 = self.clusters.values().sum();
         percent(self.clusters.get(cluster).copied().unwrap_or_default(), all)
@@ -211,8 +216,7 @@ impl Latency {
     }
 }
 
-/// Evaluates the calls of a drill, in any order. `target` is the cluster with the fault, or `None` if only some of its backends
-/// have it: then these are the backends that fail.
+/// Evaluates the calls of a drill, in any order. `target` is the `CLUSTER[/NODE]` that they should avoid, if any.
 pub(crate) fn measure(calls: &[Call], phases: Phases, target: Option<&str>) -> Measurement {
     let fault_off = phases.fault_off.unwrap_or(phases.end);
     let spans = match phases.fault_on {
@@ -240,14 +244,13 @@ pub(crate) fn measure(calls: &[Call], phases: Phases, target: Option<&str>) -> M
 pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Times {
     let Some(on) = phases.fault_on else { return Times::default() };
     let off = phases.fault_off.unwrap_or(phases.end);
-    let during = || counted_in(calls, phases, on, off);
-    let failing: BTreeSet<&str> = match target {
-        Some(_) => BTreeSet::new(),
-        None => during().filter(|call| call.error.is_some()).map(|call| &*call.backend).collect(),
-    };
-    let is_affected = |call: &&Call| match target {
-        Some(cluster) => *call.cluster == *cluster,
-        None => !call.backend.is_empty() && failing.contains(&&*call.backend),
+    let is_affected = |call: &&Call| target.is_some_and(|target| call.is_to(target));
+    let trials = first_trial(
+        counted_in(calls, phases, on, off).map(|call| (call.start, is_affected(&call))).collect(),
+    );
+    let during = || {
+        counted_in(calls, phases, on, off)
+            .filter(|call| !is_affected(call) || trials.is_none_or(|first| call.start < first))
     };
     let had_traffic = counted_in(calls, phases, Duration::ZERO, on).any(|call| is_affected(&call));
     let last_affected = during().filter(is_affected).map(|call| call.start).max();
@@ -256,8 +259,9 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
         None => (had_traffic && off.saturating_sub(on) >= MOVED).then_some(Duration::ZERO),
     };
     let last_error = during().filter(|call| call.error.is_some()).max_by_key(|call| call.start);
+    // Calls that start shortly before the end of the fault may succeed because of that.
     let recover = match last_error {
-        Some(last) => (off.saturating_sub(last.start) >= MOVED).then(|| last.end().saturating_sub(on)),
+        Some(last) => (off.saturating_sub(last.end()) >= MOVED).then(|| last.end().saturating_sub(on)),
         None => Some(Duration::ZERO),
     };
     let after = phases.fault_off.filter(|_| detect.is_some()).and_then(|off| {
@@ -269,6 +273,19 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
         recover_millis: recover.map(millis),
         return_millis: after.map(millis),
     }
+}
+
+/// Returns when a node has begun to give ejected backends single calls again, which is no sign of a slow failover. `calls` are the
+/// starts of those during the fault, and whether they went to its target.
+fn first_trial(mut calls: Vec<(Duration, bool)>) -> Option<Duration> {
+    const MIN_PAUSE: Duration = Duration::from_secs(5);
+    const MAX_PERCENT: usize = 2;
+    calls.sort_unstable();
+    let affected: Vec<Duration> =
+        calls.iter().filter(|(_, is_affected)| *is_affected).map(|(start, _)| *start).collect();
+    let last = affected.windows(2).position(|pair| pair[0] + MIN_PAUSE <= pair[1])?;
+    let later = calls.iter().filter(|(start, _)| *start > affected[last]).count();
+    ((affected.len() - last - 1) * 100 <= later * MAX_PERCENT).then(|| affected[last + 1])
 }
 
 fn counted_in(calls: &[Call], phases: Phases, start: Duration, end: Duration) -> impl Iterator<Item = &Call> {
@@ -322,9 +339,8 @@ pub(crate) mod tests {
     use super::*;
 
     fn call(start: u64, duration: u64, error: Option<Cause>, cluster: &str) -> Call {
-        let backend = format!("{cluster}:80").into();
         let [start, duration] = [start, duration].map(Duration::from_millis);
-        Call { start, duration, error, cluster: cluster.into(), backend }
+        Call { start, duration, error, cluster: cluster.into(), node: "".into() }
     }
 
     pub(crate) fn phases(on: u64, off: u64, end: u64) -> Phases {
@@ -362,8 +378,16 @@ pub(crate) mod tests {
         );
         assert_eq!((after.start_millis, after.end_millis), (20_000, 30_000));
         assert_eq!(measured.curve.len(), 60);
-        // Without the name of the cluster, the backends that fail are the target.
-        assert_eq!(times(&killed(), phases(10_000, 20_000, 30_000), None), measured.times);
+    }
+
+    #[test]
+    fn errors_of_other_nodes_do_not_make_them_the_target() {
+        let mut calls = killed();
+        for call in calls.iter_mut().filter(|call| &*call.cluster == "b") {
+            call.node = "b/b2".into();
+        }
+        calls.push(call(10_100, 5, Some(Cause::Reset), "a"));
+        assert_eq!(times(&calls, phases(10_000, 20_000, 30_000), Some("b/b2")).detect_millis, Some(690));
     }
 
     #[test]
@@ -417,5 +441,18 @@ pub(crate) mod tests {
             let reversed = evaluate(&calls);
             prop_assert_eq!(reversed.phases, measured.phases);
         }
+    }
+
+    #[test]
+    fn trials_of_ejected_backends_are_no_slow_recovery_but_a_relapse_is() {
+        let recovery = |later: u64| {
+            let fails = |at| at < 50 || (1000..1000 + later).contains(&at);
+            let one =
+                |at| call(at * 10, 0, fails(at).then_some(Cause::Refused), if fails(at) { "b" } else { "a" });
+            let end = Duration::from_secs(30);
+            let phases = Phases { fault_on: Some(Duration::ZERO), fault_off: Some(end), end };
+            times(&(0..3000).map(one).collect::<Vec<_>>(), phases, Some("b")).recover_millis
+        };
+        assert_eq!([recovery(4), recovery(100)], [Some(490), Some(10_990)]);
     }
 }

@@ -62,8 +62,14 @@ impl Narrator {
         drop(self.say(format_args!("{}", line.trim_end())));
     }
 
-    /// Prints what the latest calls show.
-    pub(super) fn observe(&mut self, calls: &[Call], phases: Phases, target: Option<&str>) {
+    /// Prints what the latest calls show. Those that have started within `timeout` may still be open.
+    pub(super) fn observe(
+        &mut self,
+        calls: &[Call],
+        phases: Phases,
+        target: Option<&str>,
+        timeout: Duration,
+    ) {
         let now = phases.end;
         if now.saturating_sub(self.last_look) < LOOK_INTERVAL {
             return;
@@ -76,12 +82,12 @@ impl Narrator {
                 self.has_told_error = true;
                 self.event(now, &format!("first error: {}", cause.text()), calls);
             }
-            let found = times(calls, phases, target);
+            let found = times(calls, Phases { end: now.saturating_sub(timeout), ..phases }, target);
             if phases.fault_off.is_none()
                 && let (None, Some(_)) = (self.known.detect_millis, found.detect_millis)
             {
-                let place = target
-                    .map_or("the failing backends".to_owned(), |name| format!("cluster {}", escaped(name)));
+                let name = escaped(target.unwrap_or_default());
+                let place = format!("{} {name}", if name.contains('/') { "node" } else { "cluster" });
                 self.event(now, &format!("new connections avoid {place}"), calls);
                 self.known.detect_millis = found.detect_millis;
             }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail};
 use landbridge_api::admin::{DrainRequest, GetStatusRequest, GetStatusResponse, ServiceStatus};
+use landbridge_kvstore_schema::IpPrefix;
 use landbridge_output::escaped;
 use tonic::Code;
 
@@ -23,6 +24,8 @@ pub(super) struct Plan {
     pub(super) source: Member,
     /// Empty for any.
     pub(super) node: String,
+    /// The node with the fault, as `CLUSTER/NODE`, and its addresses.
+    pub(super) target_node: Option<(String, Vec<IpPrefix>)>,
     /// Reasons against the drill. It needs `--force` if there are any.
     pub(super) dangers: Vec<String>,
     /// Whether all clusters belong to `clusterctl demo up`.
@@ -64,6 +67,7 @@ impl Plan {
             let found = mesh.members.iter().find(|member| member.name == name);
             Ok(found.with_context(|| format!("cluster {name} does not respond"))?.cluster.clone())
         })?;
+        let target_node = target_node(&mesh, &fault).await?;
         let status = status(&mesh, &source).await?;
         let found = find_service(&status, service)?;
         let node = match from.and_then(|from| from.node.clone()) {
@@ -81,6 +85,7 @@ impl Plan {
             injecting,
             source: source.context("the source is one of the members")?,
             node,
+            target_node,
             dangers,
             is_demo,
         })
@@ -100,8 +105,12 @@ fn check_names(fault: &DrillFault, known: &[Known]) -> anyhow::Result<()> {
             bail!("there is no cluster {:?}; known are {}", escaped(cluster), names.join(", "));
         }
         let peers = known.iter().filter(|known| known.name == cluster).flat_map(|known| &known.peers);
-        if matches!(fault, DrillFault::Packets { place: Where::Place(_), .. } | DrillFault::Backends { .. })
-            && let Some(peer) = peers.into_iter().find(|peer| !names.contains(peer.as_str()))
+        if matches!(
+            fault,
+            DrillFault::Packets { place: Where::Place(_), .. }
+                | DrillFault::Backends { .. }
+                | DrillFault::RemovedBackends { .. }
+        ) && let Some(peer) = peers.into_iter().find(|peer| !names.contains(peer.as_str()))
         {
             bail!(
                 "cluster {} is connected to {}, which also has to inject the fault; add it to the configuration of clusterctl",
@@ -129,6 +138,10 @@ fn source(fault: &DrillFault, from: Option<&str>, known: &[Known]) -> anyhow::Re
     if let DrillFault::Packets { place: Where::Link(link), .. } = fault {
         return Ok(link.from.clone());
     }
+    // Its own clients lose the most.
+    if let DrillFault::RemovedBackends { cluster } = fault {
+        return Ok(cluster.clone());
+    }
     let is_candidate = |known: &&Known| match avoided {
         Some(avoided) => known.name != avoided && known.peers.iter().any(|peer| peer == avoided),
         None => known.name == fault.cluster(""),
@@ -143,6 +156,16 @@ async fn status(mesh: &Mesh, cluster: &str) -> anyhow::Result<GetStatusResponse>
     let request = GetStatusRequest { without_paths: true, without_services: false };
     let status = member.cluster.api.clone().get_status(request).await;
     Ok(status.map_err(|status| member.cluster.error(&status))?.into_inner())
+}
+
+async fn target_node(mesh: &Mesh, fault: &DrillFault) -> anyhow::Result<Option<(String, Vec<IpPrefix>)>> {
+    let DrillFault::Packets { place: Where::Place(Place { cluster, node: Some(name) }), .. } = fault else {
+        return Ok(None);
+    };
+    let node =
+        status(mesh, cluster).await?.nodes.into_iter().find(|node| node.name == *name).unwrap_or_default();
+    let ranges = node.pod_cidr.parse().ok().into_iter().chain(node.address.parse().ok().map(IpPrefix::host));
+    Ok(Some((format!("{cluster}/{name}"), ranges.collect())))
 }
 
 fn find_service<'a>(status: &'a GetStatusResponse, name: &str) -> anyhow::Result<&'a ServiceStatus> {
@@ -198,7 +221,10 @@ async fn outages(
         let is_safe = ready > replicas.len() / 2 + 1;
         // An apiserver that is alone reports no replicas.
         let members = match replicas.len() {
-            0 | 1 => "a single member".to_owned(),
+            0 | 1 => bail!(
+                "the store of cluster {} has a single member, so no other can take over; run 3 apiservers",
+                escaped(cluster)
+            ),
             all => format!("{ready} of {all} members ready"),
         };
         let danger = format!(
@@ -246,7 +272,7 @@ async fn lost_services(
         DrillFault::Packets { place: Where::Link(link), .. } => {
             of_peer(&link.from).filter(|_| link.to == member.name)
         }
-        DrillFault::Backends { .. } => {
+        DrillFault::Backends { .. } | DrillFault::RemovedBackends { .. } => {
             let request = if is_failed { Some(DrainRequest::default()) } else { of_peer(failed) };
             request.map(|request| DrainRequest { service: measured.to_owned(), ..request })
         }

@@ -31,8 +31,11 @@ pub(super) struct Report {
     pub(super) service: String,
     /// CLUSTER/NODE that has called the service.
     pub(super) source: String,
-    /// Calls per second.
+    /// Calls per second, as they were asked for.
     pub(super) rate: u32,
+    /// What the drill has seen beside its calls, and what it could not see. One sentence each.
+    #[serde(default)]
+    pub(super) notes: Vec<String>,
     /// Calls that were left out, because too many were open.
     pub(super) skipped: u32,
     pub(super) result: DrillResult,
@@ -49,8 +52,12 @@ pub(super) enum DrillResult {
     Passed,
     /// More errors than `--max-errors` allows.
     BudgetExceeded,
+    /// Calls failed for longer than `--max-recovery`.
+    TooSlow,
     Interrupted,
     Failed,
+    /// The report from the start of a drill, which still runs or was killed.
+    Unfinished,
 }
 
 impl DrillResult {
@@ -59,15 +66,17 @@ impl DrillResult {
             Self::Passed => "passed",
             Self::BudgetExceeded => "too many errors",
             Self::Interrupted => "interrupted",
+            Self::TooSlow => "slow recovery",
             Self::Failed => "failed",
+            Self::Unfinished => "running or killed",
         }
     }
 
     const fn tone(self) -> Tone {
         match self {
             Self::Passed => Tone::Good,
-            Self::Interrupted => Tone::Warning,
-            Self::BudgetExceeded | Self::Failed => Tone::Bad,
+            Self::Interrupted | Self::Unfinished => Tone::Warning,
+            Self::BudgetExceeded | Self::TooSlow | Self::Failed => Tone::Bad,
         }
     }
 }
@@ -101,6 +110,13 @@ impl Report {
         causes
     }
 
+    /// Calls per second that were made. A busy node makes fewer than it was asked for.
+    pub(super) fn measured_rate(&self) -> u64 {
+        let calls: u64 = self.measurement.phases.iter().map(|phase| u64::from(phase.summary.calls)).sum();
+        let millis = self.measurement.phases.last().map_or(0, |phase| phase.end_millis);
+        (calls * 1000 + millis / 2).checked_div(millis).unwrap_or_default()
+    }
+
     /// Whether the traffic could move: it used the cluster with the fault before.
     pub(super) fn had_traffic(&self) -> bool {
         let before = self.measurement.phases.first();
@@ -112,14 +128,17 @@ impl Report {
         let BudgetUse { max_percent, errors, calls, .. } = self.budget;
         let mark = match self.result {
             DrillResult::Passed => Mark::Good,
-            DrillResult::Interrupted => Mark::Warning,
-            DrillResult::BudgetExceeded | DrillResult::Failed => Mark::Bad,
+            DrillResult::Interrupted | DrillResult::Unfinished => Mark::Warning,
+            DrillResult::BudgetExceeded | DrillResult::TooSlow | DrillResult::Failed => Mark::Bad,
         };
-        let mut text = format!(
-            "{mark} {}: {errors} of {calls} calls failed since the start of the fault, {}; the limit is {max_percent} %",
-            self.result.tone().paint(self.result.text()),
-            percent_text(percent(errors, calls)),
-        );
+        let mut text = format!("{mark} {}", self.result.tone().paint(self.result.text()));
+        if calls > 0 {
+            let share = percent_text(percent(errors, calls));
+            let _ = write!(
+                text,
+                ": {errors} of {calls} calls failed since the start of the fault, {share}; the limit is {max_percent} %"
+            );
+        }
         if !self.message.is_empty() {
             let _ = write!(text, "\n  {}", escaped(&self.message));
         }
@@ -131,6 +150,9 @@ impl Report {
             let causes: Vec<_> =
                 causes.iter().map(|(cause, count)| format!("{count} x {}", cause.text())).collect();
             let _ = write!(text, "\n  errors: {}", causes.join(", "));
+        }
+        for note in &self.notes {
+            let _ = write!(text, "\n  {}", escaped(note));
         }
         if self.skipped > 0 {
             let _ = write!(text, "\n  {} calls were left out, because too many were open", self.skipped);
@@ -238,6 +260,7 @@ pub(super) mod tests {
             source: "a/a1".to_owned(),
             rate: 100,
             skipped: 0,
+            notes: Vec::new(),
             result: DrillResult::BudgetExceeded,
             message: String::new(),
             budget: BudgetUse { max_percent: 1.0, max_errors: 20, errors: 35, calls: 2000 },

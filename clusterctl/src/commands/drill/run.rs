@@ -5,7 +5,6 @@
 //!                └─ ends at once: too many errors, Ctrl-C, an unreachable cluster
 //! ```
 
-use std::future::pending;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
@@ -14,19 +13,19 @@ use clap::Args;
 use k8s_openapi::jiff::Timestamp;
 use landbridge_api::load::RunRequest;
 use landbridge_output::{Format, Mark, Progress, eprintln, escaped, print_line};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::fault::{DrillFault, FaultArgs, Percent, Place};
 use super::history::Folder;
-use super::lease::LEASE;
+use super::lease::{LEASE, Stopped};
 use super::load::Load;
-use super::measure::{Budget, Phases, measure, percent};
+use super::measure::{Budget, Call, Phases, measure, millis, percent};
 use super::narrator::Narrator;
 use super::preflight::{Plan, Wish};
-use super::report::{BudgetUse, DrillResult, Report};
+use super::report::{BudgetUse, DrillResult, Report, seconds};
 use crate::client::contexts::Contexts;
 use crate::terminal::completion::services;
+use crate::terminal::signals::Signals;
 use crate::{PROBLEMS, REFUSED, runtime};
 
 /// Exit code after Ctrl-C, as in shells.
@@ -42,6 +41,8 @@ const LONGER_BASELINE: Duration = Duration::from_secs(5);
 ///
 /// A node calls the service again and again: before, during and after the fault. The fault ends by itself: after --duration,
 /// with too many errors, after Ctrl-C, and within 10 seconds if this program dies.
+///
+/// The calls of a node get no second try. So they show how long the mesh takes to avoid the fault, and pods see fewer errors.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Run {
@@ -53,8 +54,11 @@ pub(crate) struct Run {
     #[arg(long)]
     one_way: bool,
     /// Errors that end the drill, as a share of the calls that are planned for --duration and --recovery
-    #[arg(long, default_value = "1%", value_name = "PERCENT")]
+    #[arg(long, default_value = "5%", value_name = "PERCENT")]
     max_errors: Percent,
+    /// Longest time from the start of the fault to the last failed call
+    #[arg(long, default_value = "10s", value_name = "DURATION")]
+    max_recovery: humantime::Duration,
     /// Continue after too many errors, to measure how long they last
     #[arg(long)]
     keep_going: bool,
@@ -72,7 +76,10 @@ pub(crate) struct Run {
 const EXAMPLES: &str = "\
 Examples:
   # Do the clients of shop/cart notice when cluster b fails?
-  clusterctl drill run --kill b --service shop/cart --max-errors 0.1%
+  clusterctl drill run --kill b --service shop/cart --http / --max-recovery 3s
+
+  # Do the clients in cluster a go elsewhere when their own backends are gone?
+  clusterctl drill run --remove-backends a --service shop/cart
 
   # Only show what would happen
   clusterctl drill run --kill b --service shop/cart --dry-run
@@ -83,11 +90,11 @@ Examples:
   clusterctl drill run --refuse-backends b --service shop/cart
 
 Exit codes:
-  0    the errors are within --max-errors
+  0    the errors are within --max-errors and --max-recovery
   1    failure
-  3    too many errors
+  3    too many errors, or errors for too long
   6    refused, because it needs --yes or --force
-  130  interrupted";
+  130  interrupted, or stopped by `clusterctl drill stop`";
 
 /// How the service is called, and when.
 #[derive(Args, Clone, Debug)]
@@ -107,6 +114,9 @@ struct LoadArgs {
     /// Calls per second, each with a new connection
     #[arg(long, default_value_t = 200, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rate: u32,
+    /// Connections that stay open beside the calls. The report says how many broke; they are not among the errors
+    #[arg(long, default_value_t = 8, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=100))]
+    long_lived: u32,
     /// Time after which a call has failed
     #[arg(long, default_value = "1s", value_name = "DURATION")]
     timeout: humantime::Duration,
@@ -159,6 +169,7 @@ impl LoadArgs {
             port: self.port.unwrap_or_default().into(),
             http_path: self.http.clone().unwrap_or_default(),
             rate: self.rate,
+            long_lived: self.long_lived,
             timeout_millis,
             duration_seconds: u32::try_from(duration_seconds).context("the drill is too long")?,
         })
@@ -230,7 +241,7 @@ impl Run {
             escaped(service),
             escaped(&plan.source.name)
         ))?;
-        let budget = self.budget();
+        let budget = self.budget(*rate);
         let end = if self.keep_going { "are too many" } else { "end the fault" };
         narrator.say(format_args!(
             "Limit: more than {} errors ({}) {end}; Ctrl-C ends it, too",
@@ -239,30 +250,44 @@ impl Run {
         ))
     }
 
-    fn budget(&self) -> Budget {
-        Budget::new(self.max_errors.0, self.load.rate, *self.load.duration + *self.load.recovery)
+    fn budget(&self, rate: u32) -> Budget {
+        Budget::new(self.max_errors.0, rate, *self.load.duration + *self.load.recovery)
     }
 
     async fn drill(&self, plan: &Plan, narrator: Narrator) -> anyhow::Result<ExitCode> {
         let started = Timestamp::now();
-        let load = Load::start(&plan.source.cluster, self.load.request(plan.node.clone())?).await?;
+        let load = Load::start(
+            &plan.source.cluster,
+            self.load.request(plan.node.clone())?,
+            plan.target_node.clone(),
+        )
+        .await?;
         let signals = Signals::new()?;
-        let avoided = plan.fault.avoided_cluster(&plan.source.name).map(str::to_owned);
+        let avoided = plan.fault.avoided(&plan.source.name);
         let mut drill = Running {
             load,
             signals,
             narrator,
             phases: Phases::default(),
-            budget: self.budget(),
+            budget: self.budget(self.load.rate),
+            timeout: *self.load.timeout,
+            aborted: 0,
             keep_going: self.keep_going,
             force: self.consent.force,
             avoided,
             errors: 0,
             progress: Some((Progress::start("drill"), self.load.total())),
         };
-        let stop = drill.phases(plan, &self.load).await;
+        // In case this program is killed.
+        let mut unfinished = Report {
+            result: DrillResult::Unfinished,
+            message: String::new(),
+            ..self.report(plan, &drill, started, None)
+        };
+        self.folder.save(&mut unfinished)?;
+        let stop = drill.phases(plan, self).await;
         drill.progress = None;
-        let mut report = self.report(plan, &drill, started, stop.as_ref());
+        let mut report = Report { id: unfinished.id, ..self.report(plan, &drill, started, stop.as_ref()) };
         let saved = self.folder.save(&mut report);
         match self.output {
             Format::Table | Format::Wide => print_line(format_args!("\n{}", report.text()))?,
@@ -278,8 +303,8 @@ impl Run {
         match (report.result, stop) {
             (_, Some(Stop::Failed(error))) => Err(error),
             (DrillResult::Interrupted, _) => Ok(ExitCode::from(INTERRUPTED)),
-            (DrillResult::BudgetExceeded, _) => Ok(ExitCode::from(PROBLEMS)),
-            (DrillResult::Failed, _) => Ok(ExitCode::FAILURE),
+            (DrillResult::BudgetExceeded | DrillResult::TooSlow, _) => Ok(ExitCode::from(PROBLEMS)),
+            (DrillResult::Failed | DrillResult::Unfinished, _) => Ok(ExitCode::FAILURE),
             (DrillResult::Passed, _) => Ok(ExitCode::SUCCESS),
         }
     }
@@ -305,12 +330,21 @@ impl Run {
             }
             // There can be fewer calls than planned.
             None if drill.budget.allows(errors) && percent(errors, calls) <= self.max_errors.0 => {
-                (DrillResult::Passed, String::new())
+                let during =
+                    measurement.phases.get(1).map_or(0, |fault| fault.end_millis - fault.start_millis);
+                if measurement.times.recover_millis.unwrap_or(during) > millis(*self.max_recovery) {
+                    (
+                        DrillResult::TooSlow,
+                        format!("calls failed for more than {} (--max-recovery)", self.max_recovery),
+                    )
+                } else {
+                    (DrillResult::Passed, String::new())
+                }
             }
             None => (DrillResult::BudgetExceeded, String::new()),
         };
         let (api_version, kind) = Report::version();
-        Report {
+        let mut report = Report {
             api_version,
             kind,
             id: String::new(),
@@ -321,6 +355,7 @@ impl Run {
             service: self.load.service.clone(),
             source: format!("{}/{}", plan.source.name, drill.load.node),
             rate: self.load.rate,
+            notes: Vec::new(),
             skipped: drill.load.skipped,
             result,
             message,
@@ -331,7 +366,29 @@ impl Run {
                 calls,
             },
             measurement,
-        }
+        };
+        report.notes = self.notes(drill, report.measured_rate());
+        report
+    }
+
+    /// Describes what the drill has seen beside its calls, and what it could not see.
+    fn notes(&self, drill: &Running, measured_rate: u64) -> Vec<String> {
+        let Some(on) = drill.phases.fault_on else { return Vec::new() };
+        let LoadArgs { rate, long_lived, http, .. } = &self.load;
+        let broken: Vec<_> =
+            drill.load.broken.iter().filter(|broken| broken.start + broken.duration >= on).collect();
+        let hung = seconds(broken.iter().map(|broken| millis(broken.duration)).max().unwrap_or_default());
+        let notes = [
+            (*long_lived > 0).then(|| match broken.len() {
+                0 => format!("long-lived connections: none of {long_lived} broke"),
+                count => format!("long-lived connections: {count} broke, with {long_lived} open at a time; they hung for up to {hung}"),
+            }),
+            (drill.aborted > 0).then(|| format!("agents closed {} connections of real clients, whose backend was lost", drill.aborted)),
+            http.is_none().then(|| "only handshakes were tested, which a hanging process completes; --http sends requests".to_owned()),
+            (measured_rate * 10 < u64::from(*rate) * 9)
+                .then(|| format!("the node made {measured_rate} calls per second instead of {rate}, because it is overloaded")),
+        ];
+        notes.into_iter().flatten().collect()
     }
 }
 
@@ -342,9 +399,13 @@ struct Running {
     narrator: Narrator,
     phases: Phases,
     budget: Budget,
+    /// Of a call.
+    timeout: Duration,
+    /// Connections of real clients that agents have closed since the start of the fault.
+    aborted: u64,
     keep_going: bool,
     force: bool,
-    /// The cluster whose backends clients should avoid.
+    /// The `CLUSTER[/NODE]` whose backends clients should avoid.
     avoided: Option<String>,
     /// In this phase and the former ones since the start of the fault.
     errors: u32,
@@ -354,8 +415,10 @@ struct Running {
 
 impl Running {
     /// Runs all phases. Returns why the drill has ended early.
-    async fn phases(&mut self, plan: &Plan, times: &LoadArgs) -> Option<Stop> {
+    async fn phases(&mut self, plan: &Plan, run: &Run) -> Option<Stop> {
+        let times = &run.load;
         self.tell("calls without a fault");
+        let aborted_before = plan.lease.aborted_connections().await;
         let mut stop = self.baseline(plan, times).await;
         if stop.is_none() {
             // Another drill may have started since the first check.
@@ -363,6 +426,11 @@ impl Running {
         }
         if stop.is_none() {
             self.errors = 0;
+            // A busy node makes fewer calls than planned.
+            let rate = self.load.calls.len() as u64 * 1000 / millis(self.load.start.elapsed()).max(1);
+            if rate * 5 < u64::from(times.rate) * 4 {
+                self.budget = run.budget(u32::try_from(rate).unwrap_or(times.rate));
+            }
             self.phases.fault_on = Some(self.load.start.elapsed());
             // With dangers, the user has accepted nodes without the fault.
             stop = match plan.lease.inject(plan.dangers.is_empty()).await {
@@ -371,7 +439,7 @@ impl Running {
                     let end = Instant::now() + *times.duration;
                     tokio::select! {
                         stop = self.watch(end) => stop,
-                        error = plan.lease.keep(&missing) => Some(Stop::Failed(error)),
+                        error = plan.lease.keep(&missing) => Some(if error.is::<Stopped>() { Stop::Interrupted } else { Stop::Failed(error) }),
                     }
                 }
                 Err(error) => Some(Stop::Failed(error)),
@@ -387,6 +455,9 @@ impl Running {
         if !matches!(stop, Some(Stop::Interrupted | Stop::Failed(_))) {
             // Calls that are still open count, too.
             let _ = timeout(*times.timeout, async { while self.load.read().await.is_ok() {} }).await;
+            let now = plan.lease.aborted_connections().await;
+            self.aborted =
+                aborted_before.iter().filter_map(|(node, before)| now.get(node)?.checked_sub(*before)).sum();
         }
         stop
     }
@@ -395,20 +466,24 @@ impl Running {
     async fn baseline(&mut self, plan: &Plan, times: &LoadArgs) -> Option<Stop> {
         let cluster = plan.fault.cluster(&plan.source.name);
         let needs_calls = !self.force && !matches!(plan.fault, DrillFault::StoreLeader { .. });
+        let is_isolated = plan.fault.isolates(&plan.source.name);
         let mut end = self.load.start + *times.baseline;
         let latest = end + LONGER_BASELINE;
         while end <= latest {
             let stop = self.watch(end).await;
-            if stop.is_some() || !needs_calls || self.load.calls.iter().any(|call| *call.cluster == *cluster)
-            {
+            // The calls within a cluster do not notice that it is cut off.
+            let is_affected =
+                |call: &Call| !call.cluster.is_empty() && (*call.cluster == *cluster) != is_isolated;
+            if stop.is_some() || !needs_calls || self.load.calls.iter().any(is_affected) {
                 return stop;
             }
             end += LONGER_BASELINE / 10;
         }
+        let (cluster, source) = (escaped(cluster), escaped(&plan.source.name));
         Some(Stop::Failed(anyhow::anyhow!(
-            "no call went to cluster {}, so the fault would prove nothing; `clusterctl status` shows drains and weights, and --force \
-             starts the drill nevertheless",
-            escaped(cluster)
+            "no call {} cluster {cluster}, so the fault would prove nothing; `clusterctl status` shows drains, weights and avoided paths, \
+             --remove-backends {source} takes the backends of the clients' own cluster away, and --force starts the drill nevertheless",
+            if is_isolated { "left" } else { "went to" }
         )))
     }
 
@@ -461,33 +536,12 @@ impl Running {
                 progress.set(now.as_secs(), total.as_secs());
             }
             let phases = Phases { end: now, ..self.phases };
-            self.narrator.observe(&self.load.calls, phases, self.avoided.as_deref());
+            self.narrator.observe(&self.load.calls, phases, self.avoided.as_deref(), self.timeout);
         }
     }
 
     fn tell(&mut self, event: &str) {
         self.narrator.event(self.load.start.elapsed(), event, &self.load.calls);
-    }
-}
-
-/// Signals that end the program. It has to end the fault first.
-struct Signals([Signal; 2]);
-
-impl Signals {
-    fn new() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("cannot wait for signals");
-        Ok(Self([listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?]))
-    }
-
-    async fn next(&mut self) {
-        let [interrupt, terminate] = &mut self.0;
-        let received = tokio::select! {
-            received = interrupt.recv() => received,
-            received = terminate.recv() => received,
-        };
-        if received.is_none() {
-            pending::<()>().await;
-        }
     }
 }
 

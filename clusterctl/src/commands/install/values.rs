@@ -31,6 +31,8 @@ pub(super) struct Values {
     devices: String,
     #[serde(rename = "MTU")]
     mtu: u16,
+    #[schemars(pattern(r"^[0-9]+m?s$"))]
+    max_round_trip: String,
     #[serde(rename = "externalIPs")]
     external_ips: ExternalIps,
     load_balancer: LoadBalancer,

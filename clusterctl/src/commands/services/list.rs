@@ -6,6 +6,7 @@ use landbridge_api::admin::{DrainStatus, ServiceStatus};
 use landbridge_output::{Listing, Tone, escaped};
 use serde::Serialize;
 
+use super::health::Health;
 use super::shares;
 use crate::client::traffic::by_service;
 use crate::terminal::cells::{list, names};
@@ -27,6 +28,9 @@ pub(super) struct MeshService {
     weights: BTreeMap<String, u32>,
     /// New connections within the last minute, by the cluster of their backend.
     connections: BTreeMap<String, u64>,
+    health: Health,
+    /// The orders of clusters that are in force. Clusters may have different ones.
+    orders: BTreeSet<Vec<String>>,
     cluster_addresses: BTreeSet<String>,
     external_addresses: BTreeSet<String>,
     node_ports: BTreeSet<u32>,
@@ -117,6 +121,7 @@ impl MeshService {
                 ..Backends::default()
             });
         }
+        self.orders.extend((!service.order.is_empty()).then(|| service.order.clone()));
         self.cluster_addresses.extend(service.cluster_addresses.iter().cloned());
         self.external_addresses.extend(service.external_addresses.iter().cloned());
         let ports = service.ports.iter().map(|port| port.node_port);
@@ -155,7 +160,15 @@ impl MeshService {
 
     fn cells(&self) -> Vec<String> {
         let healthy = self.healthy();
-        let backends = self.backends.iter().map(|(cluster, backends)| backends.describe(cluster, healthy));
+        let backends = self.backends.iter().map(|(cluster, backends)| {
+            let ejected = self
+                .health
+                .ejected
+                .get(cluster)
+                .map(|ejected| Tone::Warning.paint(format!(" ({} ejected)", ejected.len())));
+            backends.describe(cluster, healthy) + &ejected.unwrap_or_default()
+        });
+        let orders = self.orders.iter().map(|order| escaped(&order.join(" > ")));
         vec![
             escaped(&format!("{}/{}", self.namespace, self.name)),
             names(&self.exported_by),
@@ -163,6 +176,10 @@ impl MeshService {
             list(backends),
             shares(&self.weights),
             shares(&self.connections),
+            self.health.failed_share(),
+            self.health.open_cell(),
+            list(orders),
+            self.health.bad_tries(),
             list(self.cluster_addresses.iter().map(|address| escaped(address))),
             list(self.external_addresses.iter().map(|address| escaped(address))),
             list(self.node_ports.iter().map(u32::to_string)),
@@ -191,17 +208,27 @@ impl Backends {
     }
 }
 
-/// Lists global services, or with `all` also those of a single cluster.
-pub(crate) fn listing(answers: &Answers, all: bool) -> anyhow::Result<Listing> {
+/// Lists the services that are wanted, by `NAMESPACE/NAME` and whether they are global.
+pub(crate) fn listing(answers: &Answers, is_wanted: impl Fn(&str, bool) -> bool) -> anyhow::Result<Listing> {
     let mut services = Listing::new(
         "ServiceList",
-        &["SERVICE", "EXPORTED BY", "IMPORTED BY", "HEALTHY BACKENDS", "WEIGHTS", "TRAFFIC"],
-        &["CLUSTER IP", "EXTERNAL IP", "NODE PORT"],
+        &[
+            "SERVICE",
+            "EXPORTED BY",
+            "IMPORTED BY",
+            "HEALTHY BACKENDS",
+            "WEIGHTS",
+            "TRAFFIC",
+            "FAILED",
+            "OPEN",
+        ],
+        &["ORDER", "BAD TRIES", "CLUSTER IP", "EXTERNAL IP", "NODE PORT"],
     );
-    let mut traffic = by_service(&answers.traffic);
+    let (mut traffic, mut health) = (by_service(&answers.traffic), Health::by_service(&answers.clusters));
     for ((namespace, name), mut service) in mesh_services(answers) {
         let name = format!("{namespace}/{name}");
-        if service.global || all {
+        if is_wanted(&name, service.global) {
+            service.health = health.remove(&name).unwrap_or_default();
             service.connections = traffic.remove(&name).unwrap_or_default().connections;
             services.push(escaped(&name), &service, service.cells())?;
         }

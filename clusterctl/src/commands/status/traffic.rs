@@ -3,18 +3,21 @@
 use std::collections::{BTreeMap, HashMap};
 
 use landbridge_api::admin::{DrainStatus, FailoverStatus, GetStatusResponse, WeightStatus};
-use landbridge_output::escaped;
+use landbridge_output::{Tone, escaped};
 
+use crate::commands::certs::seconds_since_1970;
+use crate::commands::drain::progress::{open_connections, resets};
 use crate::commands::drain::{Part, time_until, undo_of};
+use crate::commands::services::health::Health;
 use crate::commands::services::shares;
 
 /// The whole share of a cluster, in the unit of the admin API.
 const ALL: u32 = 1000;
-/// Drains that the table shows for each cluster.
-const MAX_DRAINS: usize = 20;
+/// Rows that a table has for each cluster.
+const MAX_ROWS: usize = 20;
 
 /// Returns the drains that a cluster has to report: its own, and those of clusters that are not in the status.
-pub(super) fn drain_rows(clusters: &[GetStatusResponse], cluster: &GetStatusResponse) -> Vec<[String; 4]> {
+pub(super) fn drain_rows(clusters: &[GetStatusResponse], cluster: &GetStatusResponse) -> Vec<[String; 6]> {
     let is_reported = |name: &str| clusters.iter().any(|cluster| cluster.cluster == name);
     let mut drains = cluster
         .drains
@@ -26,12 +29,31 @@ pub(super) fn drain_rows(clusters: &[GetStatusResponse], cluster: &GetStatusResp
         } else {
             "all clusters".to_owned()
         };
-        [Part::of(drain).to_string(), connections(drain), clients, undo_of(drain, &cluster.cluster)]
+        let open = drain.effect.as_ref().map_or_else(|| "-".to_owned(), open_connections);
+        let open = match drain.effect.as_ref().and_then(resets) {
+            Some(resets) => format!("{open}; {resets}"),
+            None => open,
+        };
+        [
+            Part::of(drain).to_string(),
+            connections(drain),
+            open,
+            clients,
+            note(drain),
+            undo_of(drain, &cluster.cluster),
+        ]
     };
-    let mut rows: Vec<_> = drains.by_ref().take(MAX_DRAINS).map(row).collect();
+    let mut rows: Vec<_> = drains.by_ref().take(MAX_ROWS).map(row).collect();
     if let more @ 1.. = drains.count() {
         let command = format!("clusterctl status {} -o yaml", escaped(&cluster.cluster));
-        rows.push([format!("and {more} more"), String::new(), String::new(), command]);
+        rows.push([
+            format!("and {more} more"),
+            String::new(),
+            String::new(),
+            String::new(),
+            String::new(),
+            command,
+        ]);
     }
     rows
 }
@@ -43,11 +65,42 @@ fn connections(drain: &DrainStatus) -> String {
         share => format!("{} %", share / 10),
     };
     match time_until(drain.complete_millis) {
-        None => share(drain.target),
+        None => match &drain.effect {
+            Some(effect) if !effect.last_resort.is_empty() => Tone::Bad.paint("some, as last resort"),
+            Some(effect) if !effect.confirmed => Tone::Warning.paint("not confirmed"),
+            _ => share(drain.target),
+        },
         Some(left) => {
             format!("{}, {} in {}", share(drain.share), share(drain.target), humantime::format_duration(left))
         }
     }
+}
+
+/// Such as `ann@laptop, 5m ago: upgrade`.
+fn note(drain: &DrainStatus) -> String {
+    if drain.since_millis == 0 {
+        return "-".to_owned();
+    }
+    let seconds = u64::try_from(seconds_since_1970() - drain.since_millis / 1000).unwrap_or_default();
+    let age = [(86_400, "d"), (3600, "h"), (60, "m")].into_iter().find(|(unit, _)| seconds >= *unit);
+    let age =
+        age.map_or_else(|| "just now".to_owned(), |(unit, name)| format!("{}{name} ago", seconds / unit));
+    let author = if drain.author.is_empty() { String::new() } else { format!("{}, ", drain.author) };
+    let reason = if drain.reason.is_empty() { String::new() } else { format!(": {}", drain.reason) };
+    escaped(&format!("{author}{age}{reason}"))
+}
+
+/// Returns the services with errors or ejected backends, and where their connections went in the last seconds.
+pub(super) fn error_rows(cluster: &GetStatusResponse) -> Vec<[String; 6]> {
+    let suffering =
+        cluster.service_health.iter().filter(|service| service.failing || !service.ejected.is_empty());
+    let row = |service| {
+        let health = Health::of([service]);
+        let [failed, tries, ejected, accepted] =
+            [health.failed_share(), health.bad_tries(), health.ejected_cell(), shares(&health.accepted)];
+        [escaped(&cluster.cluster), escaped(&service.service), failed, tries, ejected, accepted]
+    };
+    suffering.take(MAX_ROWS).map(row).collect()
 }
 
 pub(super) fn weight_rows(cluster: &GetStatusResponse) -> Vec<[String; 3]> {
@@ -107,10 +160,11 @@ mod tests {
         };
         let both = [status("a"), status("b")];
         assert!(drain_rows(&both, &both[0]).is_empty());
-        let expected = ["cluster b", "none", "all clusters", "clusterctl undrain b"].map(str::to_owned);
+        let expected =
+            ["cluster b", "none", "-", "all clusters", "-", "clusterctl undrain b"].map(str::to_owned);
         assert_eq!(drain_rows(&both, &both[1]), std::slice::from_ref(&expected));
         assert_eq!(drain_rows(&both[..1], &both[0]), [expected]);
         let many = GetStatusResponse { drains: vec![drain.clone(); 3000], ..status("a") };
-        assert_eq!(drain_rows(&[], &many)[MAX_DRAINS][0], "and 2980 more");
+        assert_eq!(drain_rows(&[], &many)[MAX_ROWS][0], "and 2980 more");
     }
 }

@@ -1,12 +1,14 @@
 //! Selects the flows of cards of the map. Pure.
 
 use anyhow::{Context as _, bail};
-use landbridge_api::hubble::flow::{FlowFilter, Workload};
+use landbridge_api::hubble::flow::{EventTypeFilter, FlowFilter, Verdict, Workload};
 use landbridge_api::hubble::observer::GetFlowsRequest;
 use prost::Message as _;
 
 /// Flows in a response.
 const NUMBER: u64 = 60;
+/// Cilium's number of this type of events.
+const POLICY_VERDICT: i32 = 5;
 
 /// The conditions for one side of a flow.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -36,7 +38,13 @@ pub(super) fn request(query: &str) -> anyhow::Result<GetFlowsRequest> {
     let whitelist = whitelist.iter().map(FlowFilter::encode_to_vec).collect();
     // Replies are left out, so that more connections fit. A filter for "no reply" would lose drops with an unknown direction.
     let replies = FlowFilter { reply: vec![true], ..FlowFilter::default() };
-    let blacklist = vec![replies.encode_to_vec()];
+    // A policy's drop has two events.
+    let verdicts = FlowFilter {
+        verdict: vec![Verdict::Dropped.into()],
+        event_type: vec![EventTypeFilter { r#type: POLICY_VERDICT, ..EventTypeFilter::default() }],
+        ..FlowFilter::default()
+    };
+    let blacklist = vec![replies.encode_to_vec(), verdicts.encode_to_vec()];
     Ok(GetFlowsRequest { number: NUMBER, whitelist, blacklist, ..GetFlowsRequest::default() })
 }
 

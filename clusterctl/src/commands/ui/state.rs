@@ -1,6 +1,8 @@
 //! The state of all clusters, as the page needs it.
 
-use landbridge_api::admin::{DrainStatus, FailoverStatus, GetStatusResponse, ServiceStatus};
+use landbridge_api::admin::{
+    DrainStatus, FailoverStatus, GetStatusResponse, LinkStatus, ServiceHealth, ServiceStatus,
+};
 use serde::Serialize;
 
 use crate::terminal::reading::Unreachable;
@@ -13,6 +15,7 @@ pub(super) struct Status {
 }
 
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct ClusterState {
     cluster: String,
     nodes: Vec<NodeState>,
@@ -20,6 +23,8 @@ pub(super) struct ClusterState {
     problems: Vec<String>,
     drains: Vec<DrainStatus>,
     failovers: Vec<FailoverStatus>,
+    links: Vec<LinkStatus>,
+    service_health: Vec<ServiceHealth>,
 }
 
 #[derive(Serialize)]
@@ -38,6 +43,8 @@ impl From<GetStatusResponse> for ClusterState {
             problems: status.problems,
             drains: status.drains,
             failovers: status.failovers,
+            links: status.links.into_iter().map(|link| LinkStatus { round_trip_micros: 0, ..link }).collect(),
+            service_health: status.service_health,
         }
     }
 }

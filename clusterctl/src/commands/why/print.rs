@@ -29,10 +29,11 @@ pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result
         let (packets, last) = (drops.drops.packets, Duration::from_millis(drops.drops.last_millis_ago));
         let period = Duration::from_millis(drops.drops.period_millis);
         let text = format!(
-            "{packets} such packets at {} in {}, the last one {} s ago",
+            "{packets} such packets at {} in {}, the last one {} s ago: {}",
             drops.node,
             humantime::format_duration(period),
-            last.as_secs()
+            last.as_secs(),
+            escaped(&drops.drops.reason)
         );
         print_detail("dropped", &text)?;
     }

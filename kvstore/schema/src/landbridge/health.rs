@@ -1,11 +1,12 @@
 //! `landbridge/health/`: state reports of nodes, written by their agents.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::{LandbridgeRecord, is_default, key};
-use crate::{Area, ClusterName, IpPrefix, LandbridgeKey, NamespacedName, ObjectName};
+use crate::{Area, ClusterName, DrainedPart, IpPrefix, LandbridgeKey, NamespacedName, ObjectName};
 
 /// State of a node, measured by its agent.
 ///
@@ -40,6 +41,21 @@ pub struct NodeReport {
     /// Global services whose preferred clusters do not get all new connections from this node. Not more than a few.
     #[serde(skip_serializing_if = "is_default")]
     pub failovers: BTreeMap<NamespacedName, FailoverReport>,
+    /// Nearly all paths of the node are lossy or slow, so that the cause is probably the node itself. It avoids none of them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_own_path_fault: bool,
+    /// The services that clients on this node call over TCP. See [`NodeReport::limit_services`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub services: BTreeMap<NamespacedName, ServiceReport>,
+    /// The drains that the node's BPF maps reflect, by the cluster of the backends.
+    #[serde(skip_serializing_if = "is_default")]
+    pub drains: BTreeMap<ClusterName, AppliedDrains>,
+    /// `None` until they are counted, and while no backend of the node is drained.
+    #[serde(skip_serializing_if = "is_default")]
+    pub drained_connections: Option<DrainedConnections>,
+    /// Connections that the agent has closed since it started, because their backend was gone or its node lost.
+    #[serde(skip_serializing_if = "is_default")]
+    pub aborted_connections: u64,
     /// IDs of the faults that the node injects for drills.
     #[serde(skip_serializing_if = "is_default")]
     pub faults: Vec<String>,
@@ -67,6 +83,106 @@ pub struct FailoverReport {
     pub shares: BTreeMap<ClusterName, u32>,
     /// Describes the state of the preferred clusters, such as "1 of 4 backends in a is healthy, below 70 %".
     pub reason: String,
+}
+
+/// What has become of the TCP connections from one node to a service. The counts are those of the last ten seconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ServiceReport {
+    /// Accepted connections, by the cluster of their backend.
+    #[serde(skip_serializing_if = "is_default")]
+    pub accepted: BTreeMap<ClusterName, u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub errors: ConnectErrors,
+    /// Whether there are more errors than the service allows (`landbridge.io/max-errors`).
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_too_many_errors: bool,
+    /// Open connections, by the cluster of their backend.
+    #[serde(skip_serializing_if = "is_default")]
+    pub open: BTreeMap<ClusterName, u64>,
+    /// Backends that are ejected for at least one client. Not more than a few.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ejected: BTreeMap<SocketAddr, Ejection>,
+}
+
+impl ServiceReport {
+    /// Whether an operator should know about it.
+    pub fn is_suffering(&self) -> bool {
+        self.has_too_many_errors || !self.ejected.is_empty()
+    }
+}
+
+/// Numbers of connections, or of their tries, that went wrong.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ConnectErrors {
+    /// Tries that a backend has refused.
+    pub refused: u64,
+    /// Tries without an answer.
+    pub unanswered: u64,
+    /// Accepted connections whose client has sent data, and has given up without a response.
+    pub stalled: u64,
+    /// Connections that no backend has accepted, so that their client has noticed.
+    pub failed: u64,
+}
+
+impl std::ops::AddAssign for ConnectErrors {
+    fn add_assign(&mut self, other: Self) {
+        self.refused = self.refused.saturating_add(other.refused);
+        self.unanswered = self.unanswered.saturating_add(other.unanswered);
+        self.stalled = self.stalled.saturating_add(other.stalled);
+        self.failed = self.failed.saturating_add(other.failed);
+    }
+}
+
+/// Why a backend gets no new connections from a client, or only a few on trial.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Ejection {
+    pub cluster: ClusterName,
+    pub cause: EjectionCause,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum EjectionCause {
+    Refused,
+    Unanswered,
+    Stalled,
+}
+
+impl EjectionCause {
+    /// What the backend does, such as "refuses connections".
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::Refused => "refuses connections",
+            Self::Unanswered => "does not answer",
+            Self::Stalled => "accepts connections but does not respond",
+        }
+    }
+}
+
+/// The drains of one cluster in the BPF maps of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct AppliedDrains {
+    /// [`Drains::generation`](crate::Drains::generation) of the record that the cluster publishes.
+    pub generation: i64,
+    /// The same for what the node's own cluster has decided about that one.
+    pub own_generation: i64,
+    /// Services that still use drained parts, because they have no other backends. Not more than a few.
+    #[serde(skip_serializing_if = "is_default")]
+    pub last_resort: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
+}
+
+/// The open TCP connections at the drained backends of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct DrainedConnections {
+    /// [`Drains::generation`](crate::Drains::generation) when they were counted.
+    pub generation: i64,
+    /// Without zeros.
+    pub by_service: BTreeMap<NamespacedName, u64>,
 }
 
 /// When a certificate is valid, in seconds since 1970.
@@ -104,6 +220,33 @@ pub struct PathReport {
     /// Size of the largest packet that reaches the node, in bytes; 0 if all of them do.
     #[serde(skip_serializing_if = "is_default")]
     pub mtu: u32,
+    /// Share of the last probes without a reply. A probe is lost on its way there or back. An outage does not count.
+    #[serde(skip_serializing_if = "is_default")]
+    pub loss_percent: u8,
+    /// Why new connections avoid the node while there are other backends, although it is reachable.
+    #[serde(skip_serializing_if = "is_default")]
+    pub fault: Option<PathFault>,
+}
+
+/// What is wrong with a path that forwards packets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum PathFault {
+    Lossy,
+    Slow,
+    /// It leads to a new peer, which has not answered a probe of the full size yet.
+    Unproven,
+}
+
+impl PathFault {
+    /// The adjective, such as "lossy".
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Lossy => "lossy",
+            Self::Slow => "slow",
+            Self::Unproven => "unproven",
+        }
+    }
 }
 
 impl PathReport {
@@ -178,7 +321,7 @@ impl NodeReport {
             let mut all: Vec<_> = std::mem::take(paths).into_iter().collect();
             let longest_round_trip_micros =
                 all.iter().map(|(_, path)| path.round_trip_micros).max().unwrap_or(0);
-            all.sort_by_key(|(_, path)| path.reachable && path.mtu == 0);
+            all.sort_by_key(|(_, path)| path.reachable && path.mtu == 0 && path.fault.is_none());
             let (replying, silent): (Vec<_>, Vec<_>) =
                 all.into_iter().partition(|(_, path)| path.is_replying());
             let omitted = |paths: &[_]| u32::try_from(paths.len().saturating_sub(quota)).unwrap_or(u32::MAX);
@@ -192,6 +335,17 @@ impl NodeReport {
             }
             paths.extend(replying.into_iter().take(quota).chain(silent.into_iter().take(quota)));
         }
+    }
+
+    /// Limits the size of the report to 32 services: those that suffer, and then those with the most connections.
+    pub fn limit_services(&mut self) {
+        const MAX_SERVICES: usize = 32;
+        let mut all: Vec<_> = std::mem::take(&mut self.services).into_iter().collect();
+        all.sort_by_key(|(_, service)| {
+            let connections: u64 = service.open.values().chain(service.accepted.values()).sum();
+            std::cmp::Reverse((service.is_suffering(), connections))
+        });
+        self.services = all.into_iter().take(MAX_SERVICES).collect();
     }
 
     pub fn key(node: &ObjectName) -> LandbridgeKey {

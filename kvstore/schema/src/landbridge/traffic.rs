@@ -3,6 +3,7 @@
 //! ```text
 //! landbridge/shared/drains              Drains         what this cluster takes out of service
 //! landbridge/local/peer-drains/<peer>   Drains         copy of the peer's record
+//! landbridge/shared/clients/<peer>      ClientView     what the drains of a peer mean for the clients of this cluster
 //! landbridge/local/client-traffic       ClientTraffic  for the clients of this cluster only
 //! ```
 //!
@@ -10,6 +11,7 @@
 //! function of a record and the time, so that a shift continues while no apiserver runs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -121,6 +123,121 @@ pub struct Drains {
     /// Services that lose even their last backends to `nodes`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub forced_on_nodes: BTreeMap<ObjectName, BTreeSet<NamespacedName>>,
+    /// Grows with each change, so that nodes can confirm it. 0 in older versions.
+    #[serde(skip_serializing_if = "is_default")]
+    pub generation: i64,
+    /// For each part that is drained, or on the way there.
+    #[serde(skip_serializing_if = "is_default")]
+    pub notes: BTreeMap<DrainedPart, DrainNote>,
+    /// Drains that begin unless a cluster would lose its last backends. They move no traffic.
+    #[serde(skip_serializing_if = "is_default")]
+    pub proposals: BTreeMap<DrainedPart, Proposal>,
+}
+
+/// A cluster, or a part of it. Its text is `cluster`, `node/NAME` or `service/NAMESPACE/NAME`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub enum DrainedPart {
+    Cluster,
+    Node(ObjectName),
+    Service(NamespacedName),
+}
+
+impl DrainedPart {
+    /// Whether it has the backends of a service on a node.
+    pub fn contains(&self, service: &NamespacedName, node: Option<&ObjectName>) -> bool {
+        match self {
+            Self::Cluster => true,
+            Self::Node(drained) => Some(drained) == node,
+            Self::Service(drained) => drained == service,
+        }
+    }
+}
+
+impl fmt::Display for DrainedPart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cluster => f.write_str("cluster"),
+            Self::Node(node) => write!(f, "node/{node}"),
+            Self::Service(service) => write!(f, "service/{service}"),
+        }
+    }
+}
+
+impl From<DrainedPart> for String {
+    fn from(part: DrainedPart) -> Self {
+        part.to_string()
+    }
+}
+
+impl TryFrom<String> for DrainedPart {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let part = match text.split_once('/') {
+            Some(("node", node)) => ObjectName::new(node).ok().map(Self::Node),
+            Some(("service", service)) => service.parse().ok().map(Self::Service),
+            _ => (text == "cluster").then_some(Self::Cluster),
+        };
+        part.ok_or("expected cluster, node/NAME or service/NAMESPACE/NAME")
+    }
+}
+
+/// Who has drained a part, why, and what happens to its open connections.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct DrainNote {
+    /// As the client of the admin API has named itself.
+    pub author: String,
+    pub reason: String,
+    /// In milliseconds since 1970.
+    pub since: i64,
+    /// The [`Drains::generation`] from which on the part gets no new connections, whatever the clock of a node says. 0 until
+    /// its ramp has ended.
+    pub complete_in: i64,
+    /// The share of its open connections that may stay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub close: Option<Ramp>,
+}
+
+/// A drain that waits for the [`ClientView`] of all peers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Proposal {
+    /// It is deleted then, in case its apiserver has stopped. In milliseconds since 1970.
+    pub expires: i64,
+    /// It will not begin, so other drains need not expect it.
+    pub is_dry_run: bool,
+}
+
+/// What the drains of a peer mean for the clients of this cluster. All lists have a few elements at most.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ClientView {
+    /// The [`Drains::generation`] that `last_backends` is about.
+    pub generation: i64,
+    /// For each proposal, the services whose last healthy backends it would take.
+    pub last_backends: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
+    /// The nodes that are furthest behind, with the generation that their BPF maps reflect; `None` for a node whose agent
+    /// does not report. All others are at least as far, and at `generation` if there are fewer than [`ClientView::MAX_NODES`].
+    pub behind: BTreeMap<ObjectName, Option<i64>>,
+    /// Services that still use drained parts, because they have no other backends.
+    pub last_resort: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
+}
+
+impl LandbridgeRecord for ClientView {}
+
+impl ClientView {
+    pub const MAX_NODES: usize = 10;
+
+    /// Key of the record about the drains of `peer`.
+    pub fn key(peer: &ClusterName) -> LandbridgeKey {
+        key(Area::Shared, &["clients", peer.as_str()])
+    }
+
+    pub fn prefix() -> KeyPrefix {
+        super::folder(Area::Shared, "clients")
+    }
 }
 
 impl LandbridgeRecord for Drains {}
@@ -160,7 +277,40 @@ impl Drains {
     }
 
     pub fn is_empty(&self) -> bool {
-        *self == Self::default()
+        *self == Self { generation: self.generation, ..Self::default() }
+    }
+
+    /// All parts with a ramp.
+    pub fn parts(&self) -> impl Iterator<Item = (DrainedPart, &Ramp)> {
+        let nodes = self.nodes.iter().map(|(node, ramp)| (DrainedPart::Node(node.clone()), ramp));
+        let services =
+            self.services.iter().map(|(service, ramp)| (DrainedPart::Service(service.clone()), ramp));
+        self.cluster.iter().map(|ramp| (DrainedPart::Cluster, ramp)).chain(nodes).chain(services)
+    }
+
+    /// Applies a change. If the record is different then, it gets a new generation, and its notes follow the ramps.
+    ///
+    /// `now` is in milliseconds since 1970. It keeps the generation growing if the record was deleted meanwhile.
+    pub fn change<T>(&mut self, now: i64, change: impl FnOnce(&mut Self) -> T) -> T {
+        let before = self.clone();
+        let result = change(self);
+        let drained = self.parts().filter(|(_, ramp)| ramp.to == 0);
+        let drained: BTreeMap<_, _> =
+            drained.map(|(part, ramp)| (part, *ramp == Ramp::constant(0))).collect();
+        let generation = self.generation.saturating_add(1).max(now);
+        self.notes.retain(|part, _| drained.contains_key(part));
+        for (part, is_complete) in drained {
+            // An older version has left none.
+            let note =
+                self.notes.entry(part).or_insert_with(|| DrainNote { since: now, ..DrainNote::default() });
+            if is_complete && note.complete_in == 0 {
+                note.complete_in = generation;
+            }
+        }
+        if *self != before {
+            self.generation = generation;
+        }
+        result
     }
 
     pub fn ramps(&self) -> impl Iterator<Item = &Ramp> {
@@ -173,9 +323,12 @@ impl Drains {
             *ramp = ramp.ended(now).unwrap_or(*ramp);
             *ramp != Ramp::constant(Ramp::ALL)
         };
-        self.cluster.take_if(|ramp| !settle(ramp));
-        self.nodes.retain(|_, ramp| settle(ramp));
-        self.services.retain(|_, ramp| settle(ramp));
+        self.change(now, |drains| {
+            drains.cluster.take_if(|ramp| !settle(ramp));
+            drains.nodes.retain(|_, ramp| settle(ramp));
+            drains.services.retain(|_, ramp| settle(ramp));
+            drains.proposals.retain(|_, proposal| now < proposal.expires);
+        });
     }
 }
 
@@ -242,6 +395,18 @@ impl TrafficRecords {
         now: i64,
     ) -> bool {
         self.drains_of(cluster).any(|drains| drains.removes(service, node, now))
+    }
+
+    /// Whether the backends of a service on a node are out of service, on the way there, or proposed for it.
+    pub fn is_leaving(
+        &self,
+        service: &NamespacedName,
+        cluster: &ClusterName,
+        node: Option<&ObjectName>,
+    ) -> bool {
+        let mut proposals = self.drains_of(cluster).flat_map(|drains| &drains.proposals);
+        self.share(service, cluster, node, i64::MAX) == 0
+            || proposals.any(|(part, proposal)| !proposal.is_dry_run && part.contains(service, node))
     }
 
     /// What a cluster takes out of service, and what this one has decided about it.

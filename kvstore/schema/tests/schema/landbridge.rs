@@ -244,7 +244,7 @@ fn json_of_pods_peers_and_reports_is_stable() {
     );
     encoded(&Grantee::default());
 
-    let path = PathReport { reachable: true, round_trip_micros: 300, mtu: 0 };
+    let path = PathReport { reachable: true, round_trip_micros: 300, ..PathReport::default() };
     let paths = BTreeMap::from([(ObjectName::new("b1").unwrap(), path)]);
     let report = NodeReport {
         synced: vec![cluster("b")],

@@ -61,7 +61,7 @@ fn the_smallest_share_counts_and_ended_ramps_are_settled() {
     let json = String::from_utf8(drains.encode()).unwrap();
     assert_eq!(
         json,
-        r#"{"nodes":{"b1":{"start":0,"end":0,"from":0,"to":0}},"services":{"shop/cart":{"start":0,"end":0,"from":300,"to":300}}}"#
+        r#"{"nodes":{"b1":{"start":0,"end":0,"from":0,"to":0}},"services":{"shop/cart":{"start":0,"end":0,"from":300,"to":300}},"generation":60001,"notes":{"node/b1":{"author":"","reason":"","since":60000,"completeIn":60000}}}"#
     );
     assert_eq!(Drains::decode("key", json.as_bytes()).unwrap(), drains);
     let weights = [(ClusterName::new("a").unwrap(), Ramp::constant(900))].into();

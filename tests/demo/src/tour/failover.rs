@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::{MIN_GOOD, heading, report};
 use crate::mesh::{Load, Mesh};
+use crate::outage::Outage;
 use crate::requests::Requests;
 
 /// Longest wait for any state.
@@ -32,7 +33,29 @@ pub(super) fn show(mesh: &mut Mesh) -> anyhow::Result<()> {
     // Pods have a network before the agents run again. Without agents, cluster b cannot notice a failure.
     try_wait_until("the agents of cluster b to reach all nodes", TIMEOUT, || has_agents(mesh, "b"))?;
     heading("Cluster a fails under load")?;
-    fail_and_recover(&mesh.lab, &mut mesh.a, &mut clients, "b")
+    fail_and_recover(&mesh.lab, &mut mesh.a, &mut clients, "b")?;
+    try_wait_until("the agents of cluster a to reach all nodes", TIMEOUT, || has_agents(mesh, "a"))?;
+    link_loses_packets(mesh, &clients)
+}
+
+fn link_loses_packets(mesh: &Mesh, clients: &Clients) -> anyhow::Result<()> {
+    heading("The link between the clusters loses 30 % of its packets")?;
+    clients.wait_until_both_answer("a")?;
+    let begin = SystemTime::now();
+    Outage::LossyLink.begin(mesh)?;
+    let what = "cluster a to answer all requests";
+    let time = clients.wait_until("a", what, |seen| seen.time_to_settle(begin, Some("a"), MIN_GOOD))?;
+    let (failed, sent) = clients.failed("a", begin, SystemTime::now())?;
+    report(format_args!(
+        "after {:.2} s, the clients of cluster a stay at home; {failed} of {sent} requests failed",
+        time.as_secs_f64()
+    ))?;
+    let line = try_wait_until("the status to show the loss", TIMEOUT, || {
+        let output = mesh.clusterctl(&["status", "a"]).ok()?.output().ok()?;
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        text.lines().find(|line| line.starts_with("a - b") && line.contains("lossy")).map(str::to_owned)
+    })?;
+    report(format_args!("clusterctl status: {line}"))
 }
 
 /// Kills the apiserver that publishes the changes of cluster a.

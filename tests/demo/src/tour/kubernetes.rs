@@ -1,7 +1,7 @@
 //! `clusterctl demo run --kubernetes`: installs Landbridge on two real Kubernetes clusters, and removes it again.
 //!
 //! ```text
-//! install ─► pods ─► connect ─► service, policy ─► drain, drill ─► upgrades under load ─► cluster b fails ─► uninstall
+//! install ─► pods ─► connect ─► connectivity test, service, policy ─► drain, drill ─► upgrades under load ─► cluster b fails ─► uninstall
 //! ```
 
 use std::env;
@@ -114,6 +114,7 @@ impl Tour {
         heading("$ kubectl --context a get meshpeers")?;
         print_line(self.a.kubectl(&["get", "meshpeers"])?.trim_end())?;
 
+        self.clusterctl(&["connectivity", "test"])?;
         self.service_has_backends_in_both_clusters()?;
         self.policy_applies_across_clusters()?;
         self.drain_moves_connections()?;

@@ -155,13 +155,27 @@ impl Mesh {
             );
             return Step::failed(StepKind::Route, None, text, advice);
         }
+        if let Some(node) = way.node.as_ref()
+            && let Some(fault) = self.quality.degraded.get(node)
+        {
+            let text =
+                format!("the path to node {node} is {}, so that connections may time out", fault.name());
+            let advice = format!(
+                "look at the network between the nodes: clusterctl nodes {} -o wide",
+                self.local.cluster
+            );
+            return Step::failed(StepKind::Route, None, text, advice);
+        }
+        let limit = way.node.as_ref().and_then(|node| self.path_mtus.get(&node.cluster));
+        let limit =
+            limit.map(|mtu| format!("; the path forwards packets of up to {mtu} bytes")).unwrap_or_default();
         let node = way.node.as_ref().map(|node| format!("node {node}")).unwrap_or_default();
         match route {
             Ok(Route::SameNode) => passed(format!("{receiver} is on the same node")),
             Ok(Route::Tunnel(underlay)) => {
-                passed(format!("tunnel to {node} at {} for {receiver}", IpAddr::from(underlay)))
+                passed(format!("tunnel to {node} at {} for {receiver}{limit}", IpAddr::from(underlay)))
             }
-            Ok(Route::Direct) => passed(format!("direct routing to {node} for {receiver}")),
+            Ok(Route::Direct) => passed(format!("direct routing to {node} for {receiver}{limit}")),
             Ok(Route::Outside) if matches!(way.receiver, Some(AddressName::Node(_))) => {
                 passed(format!("through the network of the nodes to {receiver}"))
             }

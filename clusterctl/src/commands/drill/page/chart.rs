@@ -7,7 +7,7 @@ use askama::Template;
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 190.0;
 /// Space for the labels.
-const LEFT: f64 = 48.0;
+const LEFT: f64 = 76.0;
 const BOTTOM: f64 = 24.0;
 /// With room for the label of the fault: the curves would hide it.
 const TOP: f64 = 18.0;
@@ -133,6 +133,6 @@ mod tests {
             values: vec![(0, 0.0), (500, 50.0), (1000, 100.0)],
         };
         let chart = Chart { title: "Shares", unit: "%", series: Vec::new(), fault: None, end_millis: 1000 };
-        assert_eq!(chart.path(&series, 100.0), "M48.0 166.0L468.0 92.0L888.0 18.0L888.0 166.0L48.0 166.0Z");
+        assert_eq!(chart.path(&series, 100.0), "M76.0 166.0L482.0 92.0L888.0 18.0L888.0 166.0L76.0 166.0Z");
     }
 }

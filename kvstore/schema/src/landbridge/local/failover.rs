@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ClusterName;
-use crate::landbridge::is_default;
+use crate::landbridge::{is_default, key};
+use crate::{Area, ClusterName, LandbridgeKey};
 
 /// When connections to a global service go to other clusters, and to which.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,10 +22,53 @@ pub struct Failover {
     /// [`Failover::MAX_SLOW_START_SECONDS`] (`landbridge.io/slow-start`).
     #[serde(skip_serializing_if = "is_default")]
     pub slow_start_seconds: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    pub passive_health: PassiveHealth,
+}
+
+/// What clients do about backends that refuse TCP connections or do not answer. It applies to all services, global or not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PassiveHealth {
+    /// How many backends a connection tries, 1 to [`PassiveHealth::MAX_TRIES`] (`landbridge.io/connect-tries`).
+    pub connect_tries: u8,
+    /// Failures of one client after which a backend is ejected for it; 0 ejects none (`landbridge.io/eject-after`).
+    pub eject_after: u32,
+    /// Duration of the first ejection. The second takes twice as long, and so on (`landbridge.io/ejection-time`).
+    pub ejection_seconds: u32,
+    /// Largest share of the backends that is ejected for one client (`landbridge.io/max-ejected`).
+    pub max_ejected_percent: u8,
+    /// Limit of open connections from one node to one backend; 0 for none (`landbridge.io/max-connections`).
+    pub max_connections: u32,
+    /// A larger share of failing tries is a problem in the status (`landbridge.io/max-errors`).
+    pub max_errors_percent: u8,
+}
+
+impl PassiveHealth {
+    pub const MAX_TRIES: u8 = 3;
+}
+
+/// Five failures as in Envoy (`consecutive_5xx`). It ejects at most 10 %, which is less than one cluster of ten.
+impl Default for PassiveHealth {
+    fn default() -> Self {
+        Self {
+            connect_tries: Self::MAX_TRIES,
+            eject_after: 5,
+            ejection_seconds: 10,
+            max_ejected_percent: 50,
+            max_connections: 0,
+            max_errors_percent: 5,
+        }
+    }
 }
 
 impl Failover {
     /// Stands for the cluster of the client in [`Failover::order`].
     pub const LOCAL: &str = "local";
     pub const MAX_SLOW_START_SECONDS: u32 = 3600;
+}
+
+/// Key of the mark that an operator has stopped the fault of a drill. It has a lease.
+pub fn stopped_fault_key(id: &str) -> LandbridgeKey {
+    key(Area::Lock, &["stopped-faults", id])
 }

@@ -1,0 +1,123 @@
+//! Counts the TCP connections that drained backends of this node still have, and closes them when the drain says so.
+//!
+//! It looks at the sockets of the servers. So it sees all clients, whichever cluster they are in, and needs none of them. A client
+//! gets a RST.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use landbridge_agent_mesh::DrainedBackend;
+use landbridge_daemon::chain;
+use landbridge_kvstore_schema::{DrainedConnections, NamespacedName, Ramp};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::diagnosis::Diagnosis;
+use crate::datapath::reconciler::unix_millis;
+use crate::datapath::view::{NodeView, QueryError};
+use crate::host::network_namespace;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Ratio of the pause to the duration of the last count. The kernel walks through its table of connections once for each pod.
+const PAUSE_RATIO: u32 = 10;
+
+pub(crate) struct DrainedSockets {
+    view: NodeView,
+    connections: watch::Sender<Option<DrainedConnections>>,
+    /// The ends of the schedules that are complete. Later connections stay: their clients have no other backends.
+    closed: BTreeSet<i64>,
+}
+
+impl DrainedSockets {
+    pub(crate) fn new(view: NodeView) -> (Self, watch::Receiver<Option<DrainedConnections>>) {
+        let (connections, counted) = watch::channel(None);
+        (Self { view, connections, closed: BTreeSet::new() }, counted)
+    }
+
+    /// Runs until the future is dropped.
+    pub(crate) async fn run(mut self) -> ! {
+        loop {
+            let begin = Instant::now();
+            // The reconciler has ended otherwise. Its error has to be the first that the agent sees.
+            let Ok(counted) = self.count().await else { pending().await };
+            self.connections.send_replace(counted);
+            sleep((begin.elapsed() * PAUSE_RATIO).clamp(INTERVAL, 10 * INTERVAL)).await;
+        }
+    }
+
+    async fn count(&mut self) -> Result<Option<DrainedConnections>, QueryError> {
+        let Some((generation, backends)) = self.view.drained_backends().await? else { return Ok(None) };
+        let endpoints = self.view.endpoints().await?.into_iter();
+        let paths: BTreeMap<IpAddr, PathBuf> = endpoints
+            .filter_map(|endpoint| {
+                Some((endpoint.record.address, endpoint.record.activation?.network_namespace.into()))
+            })
+            .collect();
+        let now = unix_millis();
+        let ended = backends
+            .iter()
+            .filter_map(|backend| Some(backend.close?.end))
+            .filter(|end| *end <= now)
+            .collect();
+        let mut namespaces: BTreeMap<Option<PathBuf>, Vec<DrainedBackend>> = BTreeMap::new();
+        for mut backend in backends {
+            backend.close.take_if(|ramp| self.closed.contains(&ramp.end));
+            // Without an endpoint, it is in the network of the node.
+            namespaces.entry(paths.get(&backend.address.ip()).cloned()).or_default().push(backend);
+        }
+        // A separate thread, because it cannot return to the node's namespace. That one comes first.
+        let visit = move || thread::spawn(move || visit_all(&namespaces, now)).join().ok().flatten();
+        let by_service = spawn_blocking(visit).await.ok().flatten();
+        if by_service.is_some() {
+            self.closed = ended;
+        }
+        Ok(by_service.map(|by_service| DrainedConnections { generation, by_service }))
+    }
+}
+
+/// Closes the connections that are due, and counts the others. `None` if the kernel does not list them.
+fn visit_all(
+    namespaces: &BTreeMap<Option<PathBuf>, Vec<DrainedBackend>>,
+    now: i64,
+) -> Option<BTreeMap<NamespacedName, u64>> {
+    let (mut open, mut closed) = (BTreeMap::new(), 0_u64);
+    for (path, backends) in namespaces {
+        // The namespace of a pod that was just deleted cannot be entered.
+        if path.as_ref().is_some_and(|path| network_namespace::enter(path).is_err()) {
+            continue;
+        }
+        let listed = Diagnosis::open().and_then(|diagnosis| Ok((diagnosis.sending_sockets()?, diagnosis)));
+        let (sockets, diagnosis) = listed
+            .inspect_err(|error| warn!(error = chain(error), "connections of drained backends not counted"))
+            .ok()?;
+        for socket in sockets {
+            let local = SocketAddr::new(socket.id.source_address.to_canonical(), socket.id.source_port);
+            let Some(backend) = backends.iter().find(|backend| backend.address == local) else { continue };
+            if backend.close.is_some_and(|ramp| is_due(socket.cookie(), &ramp, now))
+                && diagnosis.destroy(&socket).is_ok()
+            {
+                closed += 1;
+            } else {
+                *open.entry(backend.service.clone()).or_default() += 1;
+            }
+        }
+    }
+    if closed > 0 {
+        info!(connections = closed, "closed connections of drained backends");
+    }
+    Some(open)
+}
+
+/// Whether the socket with a cookie is among those that are closed by `now`. Consecutive cookies are spread evenly.
+fn is_due(cookie: u64, ramp: &Ramp, now: i64) -> bool {
+    /// The golden ratio as a fraction of 2^64.
+    const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+    let place = ((cookie.wrapping_mul(SPREAD) >> 32) * u64::from(Ramp::ALL)) >> 32;
+    place >= ramp.at(now).into()
+}

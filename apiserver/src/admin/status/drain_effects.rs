@@ -1,0 +1,160 @@
+//! The effect of drains, as the nodes of all client clusters report it.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use landbridge_api::admin::{DrainEffect, DrainStatus, ServiceUser};
+use landbridge_api::checks;
+use landbridge_kvstore_schema::{ClientView, ClusterName, DrainNote, DrainedPart, Drains, NamespacedName};
+
+use super::StatusSnapshot;
+use super::problems::Problems;
+use crate::admin::traffic::confirmations;
+
+/// A complete drain that is not confirmed after this time is a problem.
+const CONFIRMATION_MILLIS: i64 = 10_000;
+
+/// The views of all client clusters on the drains that this cluster has decided about one cluster.
+pub(super) struct ClientViews<'a> {
+    snapshot: &'a StatusSnapshot,
+    cluster: &'a ClusterName,
+    drains: &'a Drains,
+    views: Vec<(&'a ClusterName, Option<Arc<ClientView>>)>,
+}
+
+impl<'a> ClientViews<'a> {
+    pub(super) fn new(
+        snapshot: &'a StatusSnapshot,
+        cluster: &'a ClusterName,
+        drains: &'a Drains,
+        only_here: bool,
+    ) -> Self {
+        let own =
+            confirmations(cluster, drains.generation, snapshot.nodes.keys(), &snapshot.reports, |applied| {
+                if only_here { applied.own_generation } else { applied.generation }
+            });
+        let peers = snapshot
+            .peers
+            .iter()
+            .filter(|_| !only_here)
+            .map(|(name, peer)| (name, peer.state.clients.clone()));
+        let views = std::iter::once((&snapshot.cluster, Some(Arc::new(own)))).chain(peers).collect();
+        Self { snapshot, cluster, drains, views }
+    }
+
+    pub(super) fn effect(&self, part: &DrainedPart) -> DrainEffect {
+        let DrainNote { complete_in, close, .. } = self.drains.notes.get(part).cloned().unwrap_or_default();
+        let mut effect =
+            DrainEffect { closed_millis: close.map_or(0, |ramp| ramp.end), ..DrainEffect::default() };
+        for (name, view) in self.views.iter().filter(|_| complete_in > 0) {
+            let Some(view) = view.as_ref().filter(|view| view.generation >= complete_in) else {
+                let is_down = self.snapshot.peers.get(*name).is_some_and(|peer| peer.state.outage.is_some());
+                effect.waiting_for.push(format!(
+                    "cluster {name}{}",
+                    if is_down { " (its store does not respond)" } else { "" }
+                ));
+                continue;
+            };
+            for (node, reached) in view.behind.iter().filter(|(_, reached)| **reached < Some(complete_in)) {
+                let state = if reached.is_none() { " (its agent does not report)" } else { "" };
+                effect.waiting_for.push(format!("node {name}/{node}{state}"));
+            }
+            let users = view.last_resort.get(part).into_iter().flatten().take(ClientView::MAX_NODES);
+            effect.last_resort.extend(
+                users.map(|service| ServiceUser { service: service.to_string(), cluster: name.to_string() }),
+            );
+        }
+        effect.confirmed = complete_in > 0 && effect.waiting_for.is_empty() && effect.last_resort.is_empty();
+        self.count_connections(part, complete_in, &mut effect);
+        effect
+    }
+
+    /// Adds the connections at the drained backends. For a peer, these are the connections of this cluster's clients.
+    fn count_connections(&self, part: &DrainedPart, complete_in: i64, effect: &mut DrainEffect) {
+        let StatusSnapshot { cluster: own, nodes, reports, services, .. } = self.snapshot;
+        let nodes =
+            nodes.keys().filter(|node| !matches!(part, DrainedPart::Node(drained) if drained != *node));
+        let mut open: HashMap<String, u64> = HashMap::new();
+        for node in nodes {
+            let counted: Option<Vec<(&NamespacedName, &u64)>> = reports.get(node).and_then(|report| {
+                if self.cluster == own {
+                    let counted = report
+                        .drained_connections
+                        .as_ref()
+                        .filter(|counted| counted.generation >= complete_in)?;
+                    return Some(counted.by_service.iter().collect());
+                }
+                Some(
+                    report
+                        .services
+                        .iter()
+                        .filter_map(|(name, service)| Some((name, service.open.get(self.cluster)?)))
+                        .collect(),
+                )
+            });
+            let Some(counted) = counted else {
+                effect.uncounted_nodes.push(node.to_string());
+                continue;
+            };
+            let is_global = |name| services.get(name).is_some_and(|service| service.global);
+            for (name, count) in counted {
+                if part.contains(name, Some(node))
+                    && (is_global(name) || matches!(part, DrainedPart::Node(_)))
+                {
+                    *open.entry(name.to_string()).or_default() += count;
+                }
+            }
+        }
+        effect.open = open;
+    }
+}
+
+/// Adds the drains that have no effect.
+pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus], problems: &mut Problems) {
+    let describe = |cluster: &str, part: &DrainedPart| match part {
+        DrainedPart::Cluster => format!("cluster {cluster}"),
+        DrainedPart::Node(node) => format!("node {cluster}/{node}"),
+        DrainedPart::Service(service) => format!("service {service} in cluster {cluster}"),
+    };
+    let mut used = BTreeSet::new();
+    for (cluster, applied) in snapshot.reports.values().flat_map(|report| &report.drains) {
+        for (part, services) in &applied.last_resort {
+            used.extend(services.iter().map(|service| {
+                (describe(cluster.as_str(), part), service.to_string(), snapshot.cluster.to_string())
+            }));
+        }
+    }
+    for (drain, effect) in drains.iter().filter_map(|drain| Some((drain, drain.effect.as_ref()?))) {
+        let Some((part, note)) = note_of(snapshot, drain) else { continue };
+        let name = describe(&drain.cluster, part);
+        used.extend(
+            effect.last_resort.iter().map(|user| (name.clone(), user.service.clone(), user.cluster.clone())),
+        );
+        if !effect.waiting_for.is_empty()
+            && snapshot.now_seconds * 1000 > note.complete_in.saturating_add(CONFIRMATION_MILLIS)
+        {
+            let text = format!(
+                "{name} is drained, but may still get new connections from {}",
+                effect.waiting_for.join(", ")
+            );
+            problems.push(&checks::DRAINS, text);
+        }
+    }
+    let texts = used.into_iter().map(|(part, service, clients)| {
+        format!("{part} is drained, but clients in cluster {clients} still use it for {service}, which has no other backends")
+    });
+    problems.extend(&checks::DRAINS, texts);
+}
+
+fn note_of<'a>(
+    snapshot: &'a StatusSnapshot,
+    drain: &DrainStatus,
+) -> Option<(&'a DrainedPart, &'a DrainNote)> {
+    let records = if drain.only_here { &snapshot.traffic.clients.peers } else { &snapshot.traffic.drains };
+    let part = match (drain.node.parse(), drain.service.parse()) {
+        (Ok(node), _) => DrainedPart::Node(node),
+        (_, Ok(service)) => DrainedPart::Service(service),
+        _ => DrainedPart::Cluster,
+    };
+    records.get(&drain.cluster.parse().ok()?)?.notes.get_key_value(&part)
+}

@@ -1,0 +1,125 @@
+//! The paths of pods to each cluster, from the probes of all nodes: one status, and at most one problem of each kind.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landbridge_api::admin::LinkStatus;
+use landbridge_api::checks;
+use landbridge_kvstore_schema::{ClusterName, NodeReport, ObjectName, PathFault, PathReport};
+
+use super::count;
+use super::problems::Problems;
+
+/// Bytes that VXLAN over IPv4 adds to a packet.
+const TUNNEL_BYTES: u32 = 50;
+
+/// A path from a node of this cluster to another node.
+type Path<'a> = (&'a ObjectName, &'a ObjectName, &'a PathReport);
+
+/// The paths to one cluster.
+#[derive(Default)]
+struct Link<'a> {
+    paths: Vec<Path<'a>>,
+    /// Further ones, which large reports only count.
+    replying: u32,
+    unreachable: u32,
+}
+
+fn by_cluster(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&ClusterName, Link<'_>> {
+    let mut links: BTreeMap<_, Link<'_>> = BTreeMap::new();
+    for (from, report) in reports {
+        for (cluster, paths) in &report.paths {
+            let link = links.entry(cluster).or_default();
+            link.paths.extend(paths.iter().map(|(to, path)| (from, to, path)));
+            let omitted = report.omitted_paths.get(cluster).copied().unwrap_or_default();
+            // New nodes are silent, too. Reports list unreachable ones first.
+            let unreachable = if paths.values().all(|path| path.reachable) { 0 } else { omitted.silent };
+            link.unreachable = link.unreachable.saturating_add(unreachable);
+            link.replying =
+                link.replying.saturating_add(omitted.replying).saturating_add(omitted.silent - unreachable);
+        }
+    }
+    links
+}
+
+pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatus> {
+    let status = |(cluster, link): (&ClusterName, Link<'_>)| {
+        let paths = || link.paths.iter().map(|(.., path)| *path);
+        let with = |fault| count(paths().filter(|path| path.fault == Some(fault)).count());
+        let mut round_trips: Vec<u32> =
+            paths().filter(|path| path.is_replying()).map(|path| path.round_trip_micros).collect();
+        round_trips.sort_unstable();
+        LinkStatus {
+            cluster: cluster.to_string(),
+            paths: count(link.paths.len()).saturating_add(link.replying).saturating_add(link.unreachable),
+            unreachable: count(paths().filter(|path| !path.reachable).count())
+                .saturating_add(link.unreachable),
+            lossy: with(PathFault::Lossy),
+            slow: with(PathFault::Slow),
+            unproven: with(PathFault::Unproven),
+            loss_percent: paths().map(|path| path.loss_percent.into()).max().unwrap_or_default(),
+            round_trip_micros: round_trips.get(round_trips.len() / 2).copied().unwrap_or_default(),
+            mtu: paths().map(|path| path.mtu).filter(|mtu| *mtu > 0).min().unwrap_or_default(),
+        }
+    };
+    by_cluster(reports).into_iter().map(status).collect()
+}
+
+pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
+    for (cluster, link) in by_cluster(reports) {
+        let with = |is_bad: fn(&PathReport) -> bool| {
+            let bad: Vec<_> = link.paths.iter().filter(|(.., path)| is_bad(path)).collect();
+            let from = nodes(&bad.iter().map(|(from, ..)| *from).collect())?;
+            let to = nodes(&bad.iter().map(|(_, to, _)| *to).collect())?;
+            Some((from, format!("{to} of cluster {cluster}"), bad.into_iter().map(|(.., path)| *path)))
+        };
+        if let Some((from, to, _)) = with(|path| !path.reachable) {
+            let more = if link.unreachable > 0 {
+                format!(", and {} more paths to it fail", link.unreachable)
+            } else {
+                String::new()
+            };
+            problems.push(&checks::PATHS, format!("{from} cannot reach {to}{more}"));
+        }
+        if let Some((from, to, paths)) = with(|path| path.fault == Some(PathFault::Lossy)) {
+            let loss = match paths.map(|path| path.loss_percent).max() {
+                None | Some(0) => "have lost probes a moment ago".to_owned(),
+                Some(percent) => format!("lose up to {percent} % of the probes"),
+            };
+            problems.push(&checks::PATH_QUALITY, format!("paths from {from} to {to} {loss}"));
+        }
+        if let Some((from, to, paths)) = with(|path| path.fault == Some(PathFault::Slow)) {
+            let millis = paths.map(|path| path.round_trip_micros / 1000).max().unwrap_or_default();
+            problems.push(
+                &checks::PATH_QUALITY,
+                format!("round trips from {from} to {to} take up to {millis} ms"),
+            );
+        }
+        if let Some((from, to, paths)) = with(|path| path.mtu > 0) {
+            let mtu = paths.map(|path| path.mtu).min().unwrap_or_default();
+            problems.push(&checks::MTU, format!(
+                "packets from {from} to {to} do not fit into the path if they have more than {mtu} bytes; set --mtu {} for all \
+                 agents, or {mtu} with direct routing",
+                mtu.saturating_add(TUNNEL_BYTES)
+            ));
+        }
+    }
+    let at_fault = reports.iter().filter(|(_, report)| report.has_own_path_fault).map(|(node, _)| node);
+    let text = |nodes| {
+        format!(
+            "nearly all paths of {nodes} are lossy or slow, also within the cluster; check load and interfaces there"
+        )
+    };
+    problems.extend(&checks::PATH_QUALITY, nodes(&at_fault.collect()).map(text));
+}
+
+/// Such as "node a1", "nodes a1, a2", or "nodes a1, a2, a3 and 9 more". `None` without any.
+fn nodes(names: &BTreeSet<&ObjectName>) -> Option<String> {
+    const MAX_NAMES: usize = 3;
+    let first = names.iter().take(MAX_NAMES).map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
+    match names.len() {
+        0 => None,
+        1 => Some(format!("node {first}")),
+        2..=MAX_NAMES => Some(format!("nodes {first}")),
+        all => Some(format!("nodes {first} and {} more", all - MAX_NAMES)),
+    }
+}

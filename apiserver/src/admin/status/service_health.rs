@@ -1,0 +1,111 @@
+//! What has become of the connections to services, summed over all nodes.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use landbridge_api::admin::{EjectedBackend, ServiceHealth};
+use landbridge_api::checks;
+use landbridge_kvstore_schema::{
+    ClusterName, ConnectErrors, Ejection, EjectionCause, Failover, NamespacedName, NodeReport, ObjectName,
+    ServiceReport,
+};
+
+use super::StatusSnapshot;
+use super::problems::Problems;
+
+fn sums(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&NamespacedName, ServiceReport> {
+    let add = |sum: &mut BTreeMap<ClusterName, u64>, counts: &BTreeMap<ClusterName, u64>| {
+        for (cluster, count) in counts {
+            let sum = sum.entry(cluster.clone()).or_default();
+            *sum = sum.saturating_add(*count);
+        }
+    };
+    let mut sums: BTreeMap<_, ServiceReport> = BTreeMap::new();
+    for (name, report) in reports.values().flat_map(|report| &report.services) {
+        let sum = sums.entry(name).or_default();
+        add(&mut sum.accepted, &report.accepted);
+        add(&mut sum.open, &report.open);
+        sum.errors += report.errors;
+        sum.has_too_many_errors |= report.has_too_many_errors;
+        sum.ejected.extend(report.ejected.clone());
+    }
+    sums
+}
+
+pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<ServiceHealth> {
+    let by_name = |counts: BTreeMap<ClusterName, u64>| -> HashMap<_, _> {
+        counts.into_iter().map(|(cluster, count)| (cluster.to_string(), count)).collect()
+    };
+    let health = sums(reports).into_iter().map(|(name, sum)| {
+        let ConnectErrors { refused, unanswered, stalled, failed } = sum.errors;
+        let ejected = sum.ejected.into_iter().map(|(address, Ejection { cluster, cause })| EjectedBackend {
+            address: address.to_string(),
+            cluster: cluster.to_string(),
+            cause: cause.text().to_owned(),
+        });
+        ServiceHealth {
+            service: name.to_string(),
+            accepted: by_name(sum.accepted),
+            refused,
+            unanswered,
+            stalled,
+            failed,
+            failing: sum.has_too_many_errors,
+            open: by_name(sum.open),
+            ejected: ejected.collect(),
+        }
+    });
+    health.collect()
+}
+
+pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
+    for (name, sum) in sums(reports) {
+        let ConnectErrors { refused, unanswered, stalled, failed } = sum.errors;
+        if sum.has_too_many_errors {
+            let all = sum.accepted.values().fold(failed, |all, count| all.saturating_add(*count));
+            let effect = match failed.saturating_add(stalled) {
+                0 => "second tries saved all connections".to_owned(),
+                failed => format!("{failed} of {all} connections failed"),
+            };
+            let cause = match (refused, unanswered) {
+                (0, 0) => "it had no backend, or all were at their max-connections".to_owned(),
+                _ => format!("{refused} tries were refused and {unanswered} not answered"),
+            };
+            problems.push(&checks::SERVICE_ERRORS, format!("service {name}: {effect} within 10 s; {cause}"));
+        }
+        if let Some((address, Ejection { cluster, cause })) = sum.ejected.first_key_value() {
+            let more = match sum.ejected.len() - 1 {
+                0 => String::new(),
+                more => format!(", like {more} more"),
+            };
+            let doubt =
+                if *cause == EjectionCause::Unanswered { ", or a policy denies a client" } else { "" };
+            let text = format!(
+                "service {name}: backend {address} in cluster {cluster} {} and is ejected{more}{doubt}",
+                cause.text()
+            );
+            problems.push(&checks::EJECTED, text);
+        }
+    }
+}
+
+/// Returns the names in orders and weights that are no known cluster. They may be those of future peers.
+pub(super) fn unknown_clusters(snapshot: &StatusSnapshot) -> Vec<String> {
+    const MAX_WARNINGS: usize = 20;
+    let is_known = |name: &ClusterName| *name == snapshot.cluster || snapshot.peers.contains_key(name);
+    let warnings =
+        snapshot.services.iter().filter(|(_, service)| service.global && !snapshot.peers.is_empty());
+    let warnings = warnings.filter_map(|(name, service)| {
+        let order =
+            service.balance.failover.order.iter().filter(|cluster| cluster.as_str() != Failover::LOCAL);
+        let unknown = order.chain(service.balance.weights.keys()).filter(|cluster| !is_known(cluster));
+        let unknown: Vec<&str> =
+            unknown.map(ClusterName::as_str).collect::<BTreeSet<_>>().into_iter().collect();
+        (!unknown.is_empty()).then(|| {
+            format!(
+                "the order or the weights of service {name} name {}, but no such cluster is connected",
+                unknown.join(", ")
+            )
+        })
+    });
+    warnings.take(MAX_WARNINGS).collect()
+}

@@ -1,0 +1,116 @@
+//! The guard for last backends: asks each client cluster whether it needs a part, before the part is drained.
+//!
+//! ```text
+//! cluster b                                 each peer of b
+//!   Drains with a proposal ───────────────►   which of my services have no other backends,
+//!                                             if all known proposals become drains?
+//!   drain, or refusal ◄──────────────────── ClientView
+//! ```
+//!
+//! A cluster has seen a proposal before it answers. So of two drains at the same time, it judges at least one with the other in
+//! view. Both may be refused then.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use landbridge_api::admin::{DrainResponse, ServiceUser};
+use landbridge_kvstore_schema::{ClusterName, Drains, NamespacedName, Proposal};
+use tokio::time::{Instant, sleep};
+
+use super::last_backends::{Part, last_backends};
+use super::unix_millis;
+use crate::admin::AdminContext;
+use crate::admin::error::AdminError;
+
+/// Longest wait for the answers of peers.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A proposal that its apiserver has not removed ends after this time.
+const PROPOSAL_LIFETIME: Duration = Duration::from_secs(15);
+
+/// What the client clusters have said about a proposal.
+#[derive(Debug, Default)]
+pub(super) struct Guard {
+    /// Services whose last backends are in the part, with the cluster of their clients.
+    pub(super) needed_by: BTreeSet<(NamespacedName, ClusterName)>,
+    /// Peers without an answer.
+    unchecked: Vec<ClusterName>,
+}
+
+impl From<Guard> for DrainResponse {
+    fn from(Guard { needed_by, unchecked }: Guard) -> Self {
+        let user = |(service, cluster): (NamespacedName, ClusterName)| ServiceUser {
+            service: service.to_string(),
+            cluster: cluster.to_string(),
+        };
+        let unchecked = unchecked.iter().map(ToString::to_string).collect();
+        Self { needed_by: needed_by.into_iter().map(user).collect(), unchecked, ..Self::default() }
+    }
+}
+
+impl AdminContext {
+    /// Proposes to drain a part, and collects the answers. The caller has to remove the proposal.
+    pub(super) async fn guard(&self, part: &Part, is_dry_run: bool) -> Result<Guard, AdminError> {
+        let own = self.config.cluster();
+        let mut state = self.service_state().await?;
+        if let Some(name) = part
+            .service
+            .clone()
+            .filter(|name| !state.services.get(name).is_some_and(|service| service.global))
+        {
+            return Err(AdminError::NoService { name, cluster: own.clone() });
+        }
+        self.propose(part, is_dry_run).await?;
+        state.traffic = self.traffic().await?;
+        let mut guard = Guard::default();
+        guard.needed_by.extend(last_backends(&state, part).into_iter().map(|service| (service, own.clone())));
+        if part.cluster != *own {
+            return Ok(guard);
+        }
+        let generation = state.traffic.drains.get(own).map_or(0, |drains| drains.generation);
+        let (peers, deadline) = (self.peer_states.borrow().clone(), Instant::now() + TIMEOUT);
+        let mut answers = BTreeMap::new();
+        loop {
+            let mut is_waiting = false;
+            for (name, peer) in &peers {
+                let peer = peer.borrow();
+                let view = peer.clients.as_ref().filter(|view| view.generation >= generation);
+                answers
+                    .extend(view.and_then(|view| Some((name, view.last_backends.get(&part.key())?.clone()))));
+                is_waiting |= !answers.contains_key(name) && peer.outage.is_none();
+            }
+            if !is_waiting || Instant::now() >= deadline {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        guard.unchecked = peers.keys().filter(|name| !answers.contains_key(name)).cloned().collect();
+        for (peer, services) in answers {
+            // A peer can need only what this cluster offers.
+            let offered = services
+                .into_iter()
+                .filter(|name| state.services.get(name).is_some_and(|service| service.global));
+            guard.needed_by.extend(offered.map(|service| (service, peer.clone())));
+        }
+        Ok(guard)
+    }
+
+    /// Writes a proposal. It waits for another one about the same part to end.
+    async fn propose(&self, part: &Part, is_dry_run: bool) -> Result<(), AdminError> {
+        let deadline = Instant::now() + PROPOSAL_LIFETIME;
+        while Instant::now() < deadline {
+            let [now, expires] =
+                [Duration::ZERO, PROPOSAL_LIFETIME].map(|later| unix_millis(SystemTime::now() + later));
+            let propose = |drains: &mut Drains| {
+                let is_free = drains.proposals.get(&part.key()).is_none_or(|other| other.expires <= now);
+                drains.proposals.extend(is_free.then(|| (part.key(), Proposal { expires, is_dry_run })));
+                is_free
+            };
+            if self.change_drains(&part.cluster, now, propose).await? {
+                return Ok(());
+            }
+            sleep(10 * POLL_INTERVAL).await;
+        }
+        Err(AdminError::Contended { key: format!("the drain of {part}") })
+    }
+}

@@ -1,0 +1,98 @@
+//! The health of backends: results of connections, open connections, and allowances for new ones.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+
+use aya::Ebpf;
+use aya::maps::{HashMap, IterableMap as _, MapData};
+use landbridge_bpf_maps::{Address, Allowance, BACKEND_KEYS_LEN, BackendKey, ConnectStats, Direction};
+use landbridge_bpf_verdict::{conntrack::is_open, packet::protocol::TCP};
+
+use crate::batch;
+use crate::connections::Connections;
+use crate::datapath_maps::take;
+use crate::error::{DatapathError, MapError};
+use crate::map_sizes::MapSizes;
+use crate::map_specs::{ALLOWANCES, CONNECT_STATS};
+use crate::map_usage::now;
+use crate::typed_map::{Entries as _, KernelMap};
+
+/// The maps `CONNECT_STATS` and `ALLOWANCES`. The flow cache depends on neither.
+pub struct BackendHealth {
+    stats: HashMap<MapData, BackendKey, ConnectStats>,
+    allowances: KernelMap<BackendKey, Allowance>,
+    connections: Connections,
+}
+
+impl BackendHealth {
+    /// Opens the maps. Call it before [`DatapathMaps`](crate::DatapathMaps) takes them out of the object.
+    pub(crate) fn take(object: &mut Ebpf, sizes: &MapSizes) -> Result<Self, DatapathError> {
+        Ok(Self {
+            stats: HashMap::try_from(take(object, CONNECT_STATS)?)
+                .map_err(MapError::reading(CONNECT_STATS))?,
+            allowances: KernelMap::new(ALLOWANCES, BACKEND_KEYS_LEN, take(object, ALLOWANCES)?)?,
+            connections: Connections::of(object, sizes)?,
+        })
+    }
+
+    /// Returns the counts since the last call.
+    ///
+    /// # Errors
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
+    pub fn take_stats(&mut self) -> Result<BTreeMap<BackendKey, ConnectStats>, MapError> {
+        let mut all = BTreeMap::new();
+        batch::drain(self.stats.map().fd().as_fd(), |key, stats| {
+            all.insert(key, stats);
+        })
+        .map_err(|source| MapError::reading(CONNECT_STATS)(source.into()))?;
+        Ok(all)
+    }
+
+    /// Replaces all allowances: how many new connections each backend may get. The programs ignore them after `lifetime`.
+    ///
+    /// # Errors
+    /// [`MapError::Full`] if there are more than [`BACKEND_KEYS_LEN`]; [`MapError::Kernel`].
+    pub fn set_allowances(
+        &mut self,
+        all: &BTreeMap<BackendKey, u32>,
+        lifetime: Duration,
+    ) -> Result<(), MapError> {
+        let old: Vec<_> =
+            self.allowances.entries()?.into_keys().filter(|key| !all.contains_key(key)).collect();
+        self.allowances.remove_all(&old).map_err(|(_, error)| error)?;
+        let expires_at = now().saturating_add(u64::try_from(lifetime.as_nanos()).unwrap_or(u64::MAX));
+        let entries =
+            all.iter().map(|(key, allowed)| (*key, Allowance { connections: (*allowed).into(), expires_at }));
+        let (keys, values): (Vec<_>, Vec<_>) = entries.unzip();
+        self.allowances.upsert_all(&keys, &values).map_err(|(_, error)| error)
+    }
+
+    /// Counts the TCP connections of this node's pods and external clients that their server has not closed, by its address and port.
+    ///
+    /// It reads the whole connection table. `has_client` says whether the pod with an address and a
+    /// [tag](landbridge_bpf_maps::Endpoint::tag) still exists.
+    pub fn open_connections(
+        &self,
+        has_client: impl Fn(&Address, u16) -> bool,
+    ) -> BTreeMap<(Address, [u8; 2]), u32> {
+        let (now, mut open) = (now(), BTreeMap::new());
+        self.connections.each(|key, entry| {
+            if key.protocol == TCP
+                && key.direction == Direction::Egress as u8
+                && is_open(&entry, now)
+                && (key.endpoint_tag == 0 || has_client(&key.source, key.endpoint_tag))
+            {
+                *open.entry((key.destination, key.destination_port)).or_default() += 1;
+            }
+        });
+        open
+    }
+}
+
+impl fmt::Debug for BackendHealth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackendHealth").finish_non_exhaustive()
+    }
+}

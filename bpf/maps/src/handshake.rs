@@ -1,0 +1,171 @@
+//! TCP handshakes with the backends of services: second tries, their results, and backends to avoid.
+//!
+//! ```text
+//!  SYN ─► ALLOWANCES ─► HANDSHAKES ◄─ SYN-ACK, RST         the agent reads CONNECT_STATS
+//!             ▲             └─► CONNECT_STATS ─► agent     and writes ALLOWANCES
+//!             └──────────────────────────────────┘
+//! ```
+
+use crate::{Address, ServiceKey};
+
+/// Largest number of backends that one connection tries.
+pub const MAX_TRIES: u8 = 3;
+/// Number of entries of the `HANDSHAKES` map. Most entries stay for one round trip.
+pub const HANDSHAKES_LEN: u32 = 1 << 13;
+/// Number of entries of the `CONNECT_STATS` and `ALLOWANCES` maps.
+pub const BACKEND_KEYS_LEN: u32 = 1 << 14;
+/// Number of entries of the `CALLS` map, a power of two.
+pub const CALLS_LEN: u32 = 1 << 14;
+
+/// Identifies a handshake. Key of the `HANDSHAKES` map, a `BPF_MAP_TYPE_LRU_HASH`.
+///
+/// Each answer repeats the sequence number, whichever backend sends it, and however ports are translated.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HandshakeKey {
+    pub client: Address,
+    /// Sequence number of the client's SYN.
+    pub sequence: u32,
+}
+
+/// A backend that has got the SYN of a connection.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TriedBackend {
+    pub address: Address,
+    /// Network byte order.
+    pub port: [u8; 2],
+    /// Cluster bits of its identity. Like `node`, it is known once the connection leaves the backend.
+    pub cluster: u16,
+    /// A [`NodeNumber`](crate::NodeNumber).
+    pub node: u32,
+}
+
+/// A connection to a service that is not established yet. Value of the `HANDSHAKES` map.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Handshake {
+    /// See `landbridge_bpf_verdict::handshake::State`. It changes by compare-and-exchange.
+    pub state: u64,
+    pub tried: [TriedBackend; MAX_TRIES as usize],
+    pub frontend: ServiceKey,
+    /// [`BackendKey::client`].
+    pub client: Address,
+    /// The destination in the client's packets: the service, or the backend that its socket is connected to.
+    pub called: Address,
+    /// Network byte order.
+    pub called_port: [u8; 2],
+    /// Network byte order.
+    pub client_port: [u8; 2],
+    /// [`ServiceSettings::service`](crate::ServiceSettings::service).
+    pub service: u32,
+    /// When the present backend got the first SYN, in units of 2^20 ns.
+    pub sent_at: u32,
+}
+
+/// A backend of a service, as one client sees it. Key of the `CONNECT_STATS` and `ALLOWANCES` maps, both a
+/// `BPF_MAP_TYPE_HASH`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BackendKey {
+    /// The address of a pod, [`BackendKey::NODE`] or [`BackendKey::OUTSIDE`].
+    pub client: Address,
+    /// [`ServiceSettings::service`](crate::ServiceSettings::service).
+    pub service: u32,
+    /// `::` for counts that belong to no backend.
+    pub address: Address,
+    /// Network byte order.
+    pub port: [u8; 2],
+    /// 0.
+    pub reserved: [u8; 2],
+}
+
+impl BackendKey {
+    /// Stands for all sockets in the network namespace of the node.
+    pub const NODE: Address = Address([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
+    /// Stands for all clients that call the node from elsewhere.
+    pub const OUTSIDE: Address = Address([0; 16]);
+
+    #[inline]
+    #[must_use]
+    pub const fn new(client: Address, service: u32, address: Address, port: [u8; 2]) -> Self {
+        Self { client, service, address, port, reserved: [0; 2] }
+    }
+
+    /// The key for counts that belong to no backend.
+    #[inline]
+    #[must_use]
+    pub const fn without_backend(client: Address, service: u32) -> Self {
+        Self::new(client, service, Address([0; 16]), [0; 2])
+    }
+
+    /// The key for the limit of open connections, which all clients of a backend share.
+    #[inline]
+    #[must_use]
+    pub const fn limit(address: Address, port: [u8; 2]) -> Self {
+        Self::new(Self::OUTSIDE, 0, address, port)
+    }
+}
+
+/// What has become of a connection, or of one of its tries. An index of [`ConnectStats`].
+#[repr(u32)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectResult {
+    /// The backend has accepted the connection, and the client has got its answer.
+    Accepted = 0,
+    /// The backend has sent a RST, or somebody an ICMP error.
+    Refused = 1,
+    /// The client has repeated its SYN.
+    Unanswered = 2,
+    /// The client has sent data, has waited for half a second, and has closed without any response.
+    Stalled = 3,
+    /// The client has received data. It is counted when the connection ends, and for no backend.
+    Responded = 4,
+    /// No try was left, or the service had no backend. A late answer takes this back.
+    Failed = 5,
+    /// An unanswered try has got its answer after all.
+    Late = 6,
+}
+
+/// Counts since the agent has last read them. Value of the `CONNECT_STATS` map.
+///
+/// That of [`ConnectResult::Failed`] is negative if late answers take back what the agent has read before.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConnectStats(pub [i64; 7]);
+
+impl ConnectStats {
+    #[must_use]
+    pub const fn get(&self, result: ConnectResult) -> i64 {
+        self.0[result as usize]
+    }
+
+    #[must_use]
+    pub const fn with(mut self, result: ConnectResult, count: i64) -> Self {
+        self.0[result as usize] = count;
+        self
+    }
+}
+
+/// How many new connections a backend may get. Value of the `ALLOWANCES` map; without an entry, there is no limit.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Allowance {
+    /// The programs count it down.
+    pub connections: i64,
+    /// The entry is ignored from then on, so that it does not outlive its agent for long. Nanoseconds of the monotonic clock.
+    pub expires_at: u64,
+}
+
+/// A TCP socket that has called a service. Value of the `CALLS` map, a `BPF_MAP_TYPE_ARRAY`.
+///
+/// The index is the end of the socket cookie. A newer socket replaces an older one, whose end is not counted then.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Call {
+    pub socket_cookie: u64,
+    /// [`ServiceSettings::service`](crate::ServiceSettings::service).
+    pub service: u32,
+    /// In units of 2^20 ns.
+    pub started_at: u32,
+}

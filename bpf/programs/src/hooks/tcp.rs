@@ -1,0 +1,229 @@
+//! Events of TCP sockets that have called a service.
+//!
+//! ```text
+//!  connect:  a pod repeats its SYN sooner, so that a second try comes in time; it gives up no sooner
+//!  end:      has the backend responded?
+//! ```
+//!
+//! For pods, the results of handshakes come from their packets. Those of the node's own sockets are counted here.
+
+use aya_ebpf::{
+    bindings::{
+        __sk_buff, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TIMEOUT_INIT,
+        BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT, bpf_sock_ops,
+    },
+    btf_maps::Array,
+    helpers::{bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_getsockopt, bpf_setsockopt},
+    macros::{btf_map, sock_ops},
+    programs::SockOpsContext,
+};
+use landbridge_bpf_maps::{
+    Address, BackendKey, CALLS_LEN, Call, ConnectResult, ServiceEntry, ServiceFlowKey, ServiceKey,
+    ServiceSettings,
+};
+use landbridge_bpf_verdict::{Flow, ServiceFlows, handshake::MIN_PATIENCE, packet::protocol::TCP};
+
+use crate::config::{is_for_host_sockets_only, namespace, ticks_per_second};
+use crate::hooks::sockets::PROCEED;
+use crate::services::find_service;
+use crate::services::sockets::{called_service, connect_translation};
+use crate::state::backends::count_result;
+use crate::state::handshakes::now;
+use crate::state::tables::{Maps, endpoint};
+
+const AF_INET: u32 = 2;
+const SOL_TCP: i32 = 6;
+/// How often a socket repeats its SYN before `connect` fails.
+const TCP_SYNCNT: i32 = 7;
+/// A FIN counts as a received byte.
+const FIN_LEN: u64 = 1;
+
+#[btf_map]
+static CALLS: Array<Call, { CALLS_LEN as usize }> = Array::new();
+
+/// Reads a field of the context. The read is volatile, because the verifier allows no computed offsets, and no wider reads.
+macro_rules! field {
+    ($ops:expr, $($field:tt)+) => {
+        // SAFETY: the kernel passes a valid context.
+        unsafe { (&raw const (*$ops).$($field)+).read_volatile() }
+    };
+}
+
+/// The two ends of a socket.
+struct Ends {
+    local: Address,
+    remote: Address,
+    local_port: [u8; 2],
+    remote_port: [u8; 2],
+}
+
+impl Ends {
+    #[inline(always)]
+    fn of(ops: *mut bpf_sock_ops) -> Self {
+        let mut ends = Self {
+            local: Address::from_words([0, 1, 2, 3].map(|word| field!(ops, local_ip6[word]))),
+            remote: Address::from_words([0, 1, 2, 3].map(|word| field!(ops, remote_ip6[word]))),
+            // One is in the byte order of the machine, the other in that of the network, with 32 bits.
+            local_port: (field!(ops, local_port) as u16).to_be_bytes(),
+            remote_port: (u32::from_be(field!(ops, remote_port)) as u16).to_be_bytes(),
+        };
+        // An IPv6 socket that connects to an IPv4 address gets its own IPv6 address only after the SYN.
+        if field!(ops, family) == AF_INET || ends.remote.is_ipv4() {
+            ends.local = Address::from_ipv4(field!(ops, local_ip4).to_ne_bytes());
+            ends.remote = Address::from_ipv4(field!(ops, remote_ip4).to_ne_bytes());
+        }
+        ends
+    }
+}
+
+#[sock_ops]
+pub fn tcp_events(ctx: SockOpsContext) -> u32 {
+    match ctx.op() {
+        // Listeners ask for their timeout, too.
+        BPF_SOCK_OPS_TIMEOUT_INIT if field!(ctx.ops, is_fullsock) != 0 => on_connect(&ctx),
+        BPF_SOCK_OPS_STATE_CB => on_state(&ctx),
+        _ => {}
+    }
+    PROCEED as u32
+}
+
+#[inline(always)]
+fn cookie_and_call(ctx: &SockOpsContext) -> Option<(u64, &'static mut Call)> {
+    // SAFETY: the helper takes the context. If two sockets share an entry at once, one of them is not counted.
+    unsafe {
+        let cookie = bpf_get_socket_cookie(ctx.ops.cast());
+        Some((cookie, &mut *CALLS.get_ptr_mut(cookie as u32 & (CALLS_LEN - 1))?))
+    }
+}
+
+#[inline(always)]
+fn is_of_pod(ctx: &SockOpsContext) -> bool {
+    // SAFETY: the helper takes the context.
+    unsafe { bpf_get_netns_cookie(ctx.ops.cast()) != namespace() }
+}
+
+#[inline(always)]
+fn on_connect(ctx: &SockOpsContext) {
+    let Some((cookie, call)) = cookie_and_call(ctx) else { return };
+    // A socket may connect again after a failure, and has its options then.
+    let is_again = call.socket_cookie == cookie;
+    let Some(service) = called(ctx, cookie).filter(|service| service.tries > 0) else {
+        if is_again {
+            call.socket_cookie = 0;
+        }
+        return;
+    };
+    *call = Call { socket_cookie: cookie, service: service.service, started_at: now() };
+    // Without the flag, the end of the connection is not counted.
+    let _ = ctx.set_cb_flags((ctx.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG) as i32);
+    let shift = service.timeout_shift.min(ServiceSettings::MAX_TIMEOUT_SHIFT);
+    let has_second_try = service.tries > 1 && service.all_backends() > 1 && is_of_pod(ctx);
+    if has_second_try && shift > 0 && (is_again || add_retransmissions(ctx, shift)) {
+        // SAFETY: the kernel passes a valid context.
+        unsafe { (*ctx.ops).__bindgen_anon_1.reply = ticks_per_second() >> shift };
+    }
+}
+
+/// Returns the service that a socket connects to.
+#[inline(always)]
+fn called(ctx: &SockOpsContext, cookie: u64) -> Option<&'static ServiceEntry> {
+    let mut key = match connect_translation(cookie) {
+        Some(translation) => called_service(&translation, TCP),
+        None if is_for_host_sockets_only() => {
+            let Ends { remote: address, remote_port: port, .. } = Ends::of(ctx.ops);
+            ServiceKey { address, port, protocol: TCP, scope: ServiceKey::INTERNAL }
+        }
+        None => return None,
+    };
+    // SAFETY: the kernel keeps the entry while the program runs.
+    find_service(&mut key).map(|service| unsafe { &*service })
+}
+
+/// Lets a socket repeat its SYN more often. Each time doubles its timeout, so it makes up for half the first one.
+#[inline(always)]
+fn add_retransmissions(ctx: &SockOpsContext, more: u8) -> bool {
+    let (mut count, len) = (0i32, size_of::<i32>() as i32);
+    // SAFETY: the helpers take the context, and a number with its size.
+    unsafe {
+        if bpf_getsockopt(ctx.ops.cast(), SOL_TCP, TCP_SYNCNT, (&raw mut count).cast(), len) != 0 {
+            return false;
+        }
+        count += i32::from(more);
+        bpf_setsockopt(ctx.ops.cast(), SOL_TCP, TCP_SYNCNT, (&raw mut count).cast(), len) == 0
+    }
+}
+
+#[inline(always)]
+fn on_state(ctx: &SockOpsContext) {
+    let (old, new) = (field!(ctx.ops, __bindgen_anon_1.args[0]), field!(ctx.ops, __bindgen_anon_1.args[1]));
+    if new != BPF_TCP_CLOSE && new != BPF_TCP_ESTABLISHED {
+        return;
+    }
+    let Some((cookie, call)) = cookie_and_call(ctx).filter(|(cookie, call)| call.socket_cookie == *cookie)
+    else {
+        return;
+    };
+    let is_of_pod = is_of_pod(ctx);
+    let ends = Ends::of(ctx.ops);
+    // The packets of a pod to itself pass no program.
+    if old == BPF_TCP_SYN_SENT && is_of_pod && ends.local != ends.remote {
+        return;
+    }
+    let has_waited = now().wrapping_sub(call.started_at) >= MIN_PATIENCE;
+    let client = if is_of_pod { ends.local } else { BackendKey::NODE };
+    let mut key = BackendKey::new(client, call.service, ends.remote, ends.remote_port);
+    if new == BPF_TCP_ESTABLISHED {
+        count_result(&key, ConnectResult::Accepted, 1);
+    } else if old == BPF_TCP_SYN_SENT {
+        if has_waited {
+            count_result(&key, ConnectResult::Unanswered, 1);
+        } else if connect_translation(cookie).is_some() {
+            count_result(&key, ConnectResult::Refused, 1);
+        } else {
+            // The application has closed the socket.
+            return;
+        }
+        count_result(&key, ConnectResult::Failed, 1);
+    } else if field!(ctx.ops, data_segs_in) > 0 {
+        count_result(&BackendKey::without_backend(client, call.service), ConnectResult::Responded, 1);
+    } else if has_waited && field!(ctx.ops, data_segs_out) > 0 && field!(ctx.ops, bytes_received) <= FIN_LEN {
+        follow_translation(&ends, &mut key);
+        count_result(&key, ConnectResult::Stalled, 1);
+    }
+}
+
+/// Counts the SYN of a socket of the node that a drill refuses. The ICMP error arrives within `connect`, and so does not end it.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn count_refusal(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: the helper takes the context. Others are null or valid, see `tables`.
+    let (cookie, flow) = unsafe { (bpf_get_socket_cookie(skb.cast()), flow.as_ref()) };
+    // SAFETY: as in `cookie_and_call`.
+    let call = CALLS.get_ptr_mut(cookie as u32 & (CALLS_LEN - 1)).map(|call| unsafe { &mut *call });
+    if let (Some(flow), Some(call)) = (flow, call.filter(|call| cookie != 0 && call.socket_cookie == cookie))
+    {
+        let key = BackendKey::new(BackendKey::NODE, call.service, flow.destination, flow.destination_port);
+        count_result(&key, ConnectResult::Refused, 1);
+        count_result(&key, ConnectResult::Failed, 1);
+        call.socket_cookie = 0;
+    }
+    0
+}
+
+/// Replaces the backend in `key` if the packets of a pod's socket are translated.
+#[inline(always)]
+fn follow_translation(ends: &Ends, key: &mut BackendKey) {
+    let Some(pod) = endpoint(&ends.local) else { return };
+    let flow_key = ServiceFlowKey {
+        client: ends.local,
+        server: ends.remote,
+        client_port: ends.local_port,
+        server_port: ends.remote_port,
+        protocol: TCP,
+        direction: ServiceFlowKey::TO_SERVICE,
+        endpoint_tag: pod.tag(),
+    };
+    if let Some(backend) = Maps.service_flow(&flow_key) {
+        (key.address, key.port) = (backend.address, backend.port);
+    }
+}

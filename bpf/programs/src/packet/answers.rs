@@ -1,0 +1,185 @@
+//! What the answers of backends mean for [handshakes](landbridge_bpf_verdict::handshake) and for limits of connections.
+
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use landbridge_bpf_maps::{BackendKey, Handshake, MAX_TRIES, Reason, ServiceFlow, ServiceFlowKey};
+use landbridge_bpf_verdict::{
+    ConntrackStatus, Flow, ServiceFlows,
+    handshake::{Event, is_control_packet, is_whole_syn, syn_sequence},
+    packet::{protocol, tcp},
+};
+
+use crate::packet::frame::Frame;
+use crate::state::backends::allowance;
+use crate::state::handshakes::{apply, handshake, remove_handshake, state_of, tried};
+use crate::state::tables::{Maps, to_result};
+
+/// See [`syn_sequence`].
+#[inline(always)]
+pub fn sequence(skb: *mut __sk_buff, flow: &Flow) -> Option<u32> {
+    u32::try_from(syn_sequence_global(skb, flow)).ok()
+}
+
+/// See [`sequence`]. Returns a larger number if there is none.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn syn_sequence_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let flow = unsafe { flow.as_ref() };
+    flow.and_then(|flow| syn_sequence(&Frame(&TcContext::new(skb)), flow)).map_or(u64::MAX, u64::from)
+}
+
+/// Looks at a packet after the check at an endpoint. `checked` is the result of that: a drop reason, or a [`ConntrackStatus`] in
+/// the second byte. Returns it, or the reason to drop an answer.
+#[inline(always)]
+pub fn after_check(ctx: &TcContext, flow: &Flow, tag: u16, is_ingress: bool, checked: u64) -> u64 {
+    if is_control_packet(flow) {
+        after_check_global(ctx.skb.skb, flow, tag.into(), is_ingress.into(), checked)
+    } else {
+        checked
+    }
+}
+
+/// Looks at the reply of a backend to an external client, before its source is replaced.
+///
+/// # Errors
+/// [`Reason::TRIED_ELSEWHERE`].
+#[inline(always)]
+pub fn check_external_reply(ctx: &TcContext, flow: &Flow, status: ConntrackStatus) -> Result<(), Reason> {
+    let status = status.union(ConntrackStatus::REPLY).union(ConntrackStatus::TRANSLATED);
+    to_result(after_check(ctx, flow, 0, true, u64::from(status.0) << 8) & 0xff)
+}
+
+/// See [`after_check`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn after_check_global(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    tag: u32,
+    ingress: u32,
+    checked: u64,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return checked };
+    let (reason, status) = (Reason(checked as u8), ConntrackStatus((checked >> 8) as u8));
+    if reason != Reason::FORWARDED {
+        let is_denied = matches!(reason, Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST);
+        if is_denied && let Some(handshake) = handshake_of_syn(skb, flow) {
+            apply(handshake, Event::Denied);
+        }
+        return checked;
+    }
+    // Only the client's side of a connection matters.
+    if status.contains(ConntrackStatus::REPLY) != (ingress != 0) {
+        return checked;
+    }
+    // After the client's FIN, the backend may still send.
+    let closing = if ingress != 0 { tcp::FIN | tcp::RST } else { tcp::RST };
+    if flow.tcp_flags & closing != 0 && status.contains(ConntrackStatus::UPDATED) {
+        give_back_global(flow, ingress);
+    }
+    if ingress != 0 && is_withheld(skb, flow, tag, status) {
+        Reason::TRIED_ELSEWHERE.0.into()
+    } else {
+        checked
+    }
+}
+
+/// Returns the handshake of a packet that is a SYN.
+#[inline(always)]
+pub fn handshake_of_syn(skb: *mut __sk_buff, flow: &Flow) -> Option<&'static mut Handshake> {
+    if is_whole_syn(flow) { handshake(&flow.source, sequence(skb, flow)?) } else { None }
+}
+
+/// Notes that a SYN was refused before it left the node. Returns whether its connection has another try.
+#[inline(always)]
+pub fn is_tried_again(ctx: &TcContext, flow: &Flow) -> bool {
+    handshake_of_syn(ctx.skb.skb, flow).is_some_and(|handshake| {
+        let refusal = Event::Refused(state_of(handshake).present());
+        !apply(handshake, refusal).passes(refusal)
+    })
+}
+
+/// Applies the reply of a backend to its handshake, if it has one. Returns whether the client must not get it.
+#[inline(always)]
+fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStatus) -> bool {
+    let Some(sequence) = sequence(skb, flow) else { return false };
+    let Some(handshake) = handshake(&flow.destination, sequence) else { return false };
+    let number = try_of_global(handshake, flow) as u32;
+    if number >= MAX_TRIES.into() {
+        return false;
+    }
+    let answer =
+        if flow.tcp_flags & tcp::SYN != 0 { Event::Accepted(number) } else { Event::Refused(number) };
+    let before = state_of(handshake);
+    let state = apply(handshake, answer);
+    if state.present() < before.present() {
+        return_to_backend_global(handshake, flow, tag, status.contains(ConntrackStatus::TRANSLATED).into());
+    }
+    let passes = state.passes(answer);
+    // After several tries, other backends may still answer.
+    if passes && !state.is_redirected() {
+        remove_handshake(&flow.destination, sequence);
+    }
+    !passes
+}
+
+/// Returns the number of the try that a reply belongs to, or [`MAX_TRIES`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn try_of_global(handshake: *mut Handshake, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(handshake), Some(flow)) = (unsafe { (handshake.as_mut(), flow.as_ref()) }) else {
+        return MAX_TRIES.into();
+    };
+    let is_sender = |number: &u32| {
+        tried(handshake, *number)
+            .is_some_and(|backend| backend.address == flow.origin && backend.port == flow.source_port)
+    };
+    (0..MAX_TRIES.into()).find(is_sender).unwrap_or(MAX_TRIES.into()).into()
+}
+
+/// Sends the client's next packets to the backend of an earlier try, which has answered first.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn return_to_backend_global(
+    handshake: *const Handshake,
+    answer: *const Flow,
+    tag: u32,
+    is_translated: u32,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(handshake), Some(answer)) = (unsafe { (handshake.as_ref(), answer.as_ref()) }) else {
+        return 0;
+    };
+    let key = ServiceFlowKey {
+        client: answer.destination,
+        server: handshake.called,
+        client_port: handshake.client_port,
+        server_port: handshake.called_port,
+        protocol: protocol::TCP,
+        direction: ServiceFlowKey::TO_SERVICE,
+        endpoint_tag: tag as u16,
+    };
+    if is_translated == 0 {
+        Maps.remove_service_flow(&key);
+        return 0;
+    }
+    let has_alias = answer.destination_port != handshake.client_port;
+    let client_port = if has_alias { answer.destination_port } else { ServiceFlow::SAME_PORT };
+    let (address, port, position) = (answer.origin, answer.source_port, ServiceFlow::REDIRECTED);
+    Maps.insert_service_flow(&key, &ServiceFlow { address, port, client_port, position }).into()
+}
+
+/// Returns the place of a closed connection to the limit of its backend.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn give_back_global(flow: *const Flow, is_reply: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let key = match is_reply {
+        0 => BackendKey::limit(flow.destination, flow.destination_port),
+        _ => BackendKey::limit(flow.origin, flow.source_port),
+    };
+    allowance(&key, 1).into()
+}

@@ -1,0 +1,416 @@
+//! The SYNs of connections to services: their first try, and the choice of another backend. See
+//! [`handshake`](landbridge_bpf_verdict::handshake) for the rules, and [`answers`](crate::packet::answers) for the replies.
+
+use aya_ebpf::{bindings::__sk_buff, helpers::bpf_get_prandom_u32, programs::TcContext};
+use landbridge_bpf_maps::{
+    Address, Backend, BackendKey, ConnectResult, Endpoint, Handshake, MAX_TRIES, Reason, ServiceEntry,
+    ServiceFlow, ServiceKey, TriedBackend,
+};
+use landbridge_bpf_verdict::{
+    Flow, ServiceFlows,
+    conntrack::to_nanoseconds,
+    handshake::{Event, MIN_TIMEOUT, Rank, State, has_data, is_whole_syn},
+    hash::Hash,
+    packet::protocol,
+    selection::{SUBSTITUTE_STEPS, Services, substitute},
+    service_nat::{self, Redirected, request_key, service_key},
+    stack::reloaded,
+};
+
+use crate::config::cluster_shift;
+use crate::packet::answers::{handshake_of_syn, sequence};
+use crate::packet::frame::Frame;
+use crate::services::sockets::{called_service, translation_of_sender};
+use crate::services::{Maps as ServiceMaps, find_service, service};
+use crate::state::backends::{allowance, count_result};
+use crate::state::handshakes::{
+    apply, insert_handshake, new_handshake, now, remove_handshake, state_of, tried,
+};
+use crate::state::tables::{Maps, ipcache_entry};
+
+/// Results that are no drop reasons: the backend is known; the connection is new.
+pub const EXISTING: u64 = 256;
+pub const NEW: u64 = 257;
+
+/// Whether a TCP packet of a pod has to be translated, although its socket is connected to a backend. Begins the handshake of
+/// such a socket.
+#[inline(always)]
+pub fn has_other_backend(ctx: &TcContext, flow: &Flow, sender: &Endpoint) -> bool {
+    let (skb, tag) = (ctx.skb.skb, sender.tag().into());
+    if !is_whole_syn(flow) {
+        is_redirected_global(flow, tag, 0) != 0
+    } else if let Some(state) = repeated(skb, flow) {
+        state.wants_other_backend() || state.is_redirected()
+    } else {
+        // An earlier connection may have had the same ports.
+        is_redirected_global(flow, tag, 1);
+        prepare_for_socket_global(skb, flow) != 0 && begin_global(skb, flow) != 0
+    }
+}
+
+/// Whether a packet is a SYN whose backend is not the one that the connection would have otherwise.
+#[inline(always)]
+pub fn is_redirected(ctx: &TcContext, flow: &Flow) -> bool {
+    repeated(ctx.skb.skb, flow).is_some_and(|state| state.wants_other_backend() || state.is_redirected())
+}
+
+/// Begins the handshake of a SYN to a service, for which `backend` is selected. Returns whether it has to go elsewhere.
+#[inline(always)]
+pub fn begin(ctx: &TcContext, flow: &Flow, scope: u8, backend: &ServiceFlow) -> bool {
+    is_whole_syn(flow)
+        && prepare_for_packet_global(flow, scope.into(), backend) != 0
+        && begin_global(ctx.skb.skb, flow) != 0
+}
+
+/// Writes the backend of a SYN that [`is_redirected`] to `receiver`. Returns [`EXISTING`], [`NEW`] or a drop reason.
+#[inline(always)]
+pub fn redirect(ctx: &TcContext, flow: &Flow, tag: u16, receiver: &mut ServiceFlow) -> u64 {
+    let Some(handshake) = handshake_of_syn(ctx.skb.skb, flow) else {
+        return Reason::CONNECTION_NOT_TRACKED.0.into();
+    };
+    if state_of(handshake).wants_other_backend() && leave_backend_global(handshake) == 0 {
+        remove_handshake_global(ctx.skb.skb, flow);
+        return Reason::CONNECTION_LIMIT.0.into();
+    }
+    let number = state_of(handshake).present();
+    let Some(backend) = tried(handshake, number) else { return Reason::CONNECTION_NOT_TRACKED.0.into() };
+    redirect_global(flow, tag.into(), backend, receiver)
+}
+
+/// Returns the backend for a socket of the node, which gets no second try: `first`, unless it is ejected.
+#[inline(always)]
+pub fn for_node(service: *const ServiceEntry, first: &'static Backend) -> Option<&'static Backend> {
+    if take_for_node_global(service, first) != 0 {
+        return Some(first);
+    }
+    let backend = ServiceMaps.backend(find_substitute(service, core::ptr::null_mut())?)?;
+    take_for_node_global(service, backend);
+    Some(backend)
+}
+
+/// Counts a connection that no backend can take.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn count_failure(service: *const ServiceEntry) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    if let Some(service) = unsafe { service.as_ref() }.filter(|service| service.tries > 0) {
+        count_result(
+            &BackendKey::without_backend(BackendKey::NODE, service.service),
+            ConnectResult::Failed,
+            1,
+        );
+    }
+    0
+}
+
+/// Returns the state of a handshake after its SYN has come again. `None` for a first SYN, and for other packets.
+#[inline(always)]
+fn repeated(skb: *mut __sk_buff, flow: &Flow) -> Option<State> {
+    Some(repeated_global(skb, flow)).filter(|state| *state != u64::MAX).map(State)
+}
+
+// Global functions, see `tables`.
+
+/// See [`repeated`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn repeated_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return u64::MAX };
+    let Some(handshake) = handshake_of_syn(skb, flow) else { return u64::MAX };
+    // Some scanners use one sequence number for all connections.
+    let ports = (handshake.client_port, handshake.called_port);
+    if ports != (flow.source_port, flow.destination_port) || handshake.called != flow.destination {
+        return u64::MAX;
+    }
+    let state = state_of(handshake);
+    let is_duplicate = now().wrapping_sub(handshake.sent_at) < MIN_TIMEOUT || state.is_skipped();
+    if is_duplicate { state.0 } else { apply(handshake, Event::Repeated).0 }
+}
+
+/// Whether a connection has left the backend that its socket is connected to. With `forget`, it deletes the entry.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_redirected_global(flow: *const Flow, tag: u32, forget: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let key = request_key(flow, tag as u16);
+    let is_redirected =
+        Maps.service_flow(&key).is_some_and(|entry| entry.position == ServiceFlow::REDIRECTED);
+    if is_redirected && forget != 0 {
+        Maps.remove_service_flow(&key);
+    }
+    is_redirected.into()
+}
+
+/// Fills in the frontend, the client and the first backend of the new handshake. Returns 0 if the socket of the packet has called
+/// no service.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn prepare_for_socket_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(socket) = translation_of_sender(skb, flow) else { return 0 };
+    let Some(new) = new_handshake() else { return 0 };
+    (new.frontend, new.client) = (called_service(socket, protocol::TCP), flow.source);
+    (new.tried[0].address, new.tried[0].port) = (flow.destination, flow.destination_port);
+    1
+}
+
+/// The same for a packet to a service.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn prepare_for_packet_global(
+    flow: *const Flow,
+    scope: u32,
+    backend: *const ServiceFlow,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow), Some(backend)) = (unsafe { (flow.as_ref(), backend.as_ref()) }) else { return 0 };
+    let Some(new) = new_handshake() else { return 0 };
+    new.frontend = service_key(&request_key(flow, 0), scope as u8);
+    new.client = if scope as u8 == ServiceKey::INTERNAL { flow.source } else { BackendKey::OUTSIDE };
+    (new.tried[0].address, new.tried[0].port) = (backend.address, backend.port);
+    1
+}
+
+/// Completes and stores the new handshake. Returns 1 if its first backend is ejected or at its limit.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn begin_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(new) = new_handshake() else { return 0 };
+    // SAFETY: the kernel keeps the entry while the program runs.
+    let Some(service) = find_service(&mut new.frontend).map(|service| unsafe { &*service }) else { return 0 };
+    if service.tries == 0 {
+        return 0;
+    }
+    new.service = service.service;
+    new.state = State::new(service.all_backends().min(service.tries.into())).0;
+    if has_data_global(skb, flow) != 0 {
+        new.state = State::new(1).0;
+    }
+    if take_allowance_global(&raw const new.client, service, &raw const new.tried[0]) == 0 {
+        new.state = State(new.state).after(Event::Skipped).0;
+    }
+    (new.called, new.called_port, new.client_port) =
+        (flow.destination, flow.destination_port, flow.source_port);
+    (new.tried[1], new.tried[2]) = Default::default();
+    new.sent_at = now();
+    let is_stored = sequence(skb, flow).is_some_and(|sequence| insert_handshake(&flow.source, sequence, new));
+    u64::from(is_stored && State(new.state).is_skipped())
+}
+
+/// See [`has_data`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn has_data_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    unsafe { flow.as_ref() }.is_none_or(|flow| has_data(&Frame(&TcContext::new(skb)), flow)).into()
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn remove_handshake_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    if let Some(sequence) = sequence(skb, flow) {
+        remove_handshake(&flow.source, sequence);
+    }
+    0
+}
+
+/// Takes a new connection from the allowances of a backend. Returns 0 if it is ejected for the client, or at its limit.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn take_allowance_global(
+    client: *const Address,
+    service: *const ServiceEntry,
+    backend: *const TriedBackend,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(client), Some(service), Some(backend)) =
+        (unsafe { (client.as_ref(), service.as_ref(), backend.as_ref()) })
+    else {
+        return 1;
+    };
+    let mut key = BackendKey::new(*client, service.service, backend.address, backend.port);
+    if !allowance(&key, -1) {
+        return 0;
+    }
+    (key.client, key.service) = (BackendKey::OUTSIDE, 0);
+    u64::from(service.has_limit == 0 || allowance(&key, -1))
+}
+
+/// The same for a socket of the node, whose connections no limit counts.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn take_for_node_global(service: *const ServiceEntry, backend: *const Backend) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(service), Some(backend)) = (unsafe { (service.as_ref(), backend.as_ref()) }) else { return 1 };
+    let key = BackendKey::new(BackendKey::NODE, service.service, backend.address, backend.port);
+    u64::from(service.tries == 0 || allowance(&key, -1))
+}
+
+/// Moves a handshake to the best other backend, if there is one. Returns 0 if all backends are at their limit.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(handshake) = (unsafe { handshake.as_mut() }) else { return 0 };
+    let state = state_of(handshake);
+    if let Some(failed) = tried(handshake, state.present()) {
+        locate(failed);
+    }
+    let frontend = handshake.frontend;
+    let service = service(&frontend).unwrap_or(core::ptr::null_mut());
+    let found = find_substitute(service, handshake);
+    let Some(backend) = found.and_then(|index| ServiceMaps.backend(index)) else {
+        if state.is_skipped() {
+            count_failure(service);
+            return 0;
+        }
+        apply(handshake, Event::Stayed);
+        return 1;
+    };
+    let client = &raw const handshake.client;
+    let Some(next) = tried(handshake, state.present() + u32::from(!state.is_skipped())) else { return 1 };
+    (next.address, next.port) = (backend.address, backend.port);
+    take_allowance_global(client, service, next);
+    handshake.sent_at = now();
+    apply(handshake, Event::Moved);
+    1
+}
+
+/// Fills in the cluster and the node of a backend.
+#[inline(always)]
+fn locate(backend: &mut TriedBackend) {
+    let entry = ipcache_entry(&backend.address);
+    (backend.cluster, backend.node) = ((entry.identity >> cluster_shift()) as u16, entry.node.0);
+}
+
+/// Returns the index of the best backend for a handshake; without one, for a socket of the node.
+#[inline(always)]
+fn find_substitute(service: *const ServiceEntry, handshake: *mut Handshake) -> Option<u32> {
+    let best = find_substitute_global(service, handshake);
+    (Rank((best >> 32) as u32) >= Rank::USABLE).then_some(best as u32)
+}
+
+/// See [`find_substitute`]. Returns the [`Rank`] in the upper half, and the index.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn find_substitute_global(service: *const ServiceEntry, handshake: *mut Handshake) -> u64 {
+    let seed = seed_global(service, handshake) as u32;
+    let mut best = 0;
+    for step in 0..SUBSTITUTE_STEPS {
+        best = better_global(service, handshake, seed, step, best);
+    }
+    best
+}
+
+/// Returns the seed of a search. With session affinity, all connections of a pod get the same substitute.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn seed_global(service: *const ServiceEntry, handshake: *const Handshake) -> u64 {
+    // SAFETY: null or valid, see `tables`. The helper takes no arguments.
+    unsafe {
+        match service.as_ref().is_some_and(|service| service.affinity_seconds > 0) {
+            true => {
+                handshake.as_ref().map_or(0, |handshake| Hash::new().address(&handshake.client).end() >> 32)
+            }
+            false => bpf_get_prandom_u32().into(),
+        }
+    }
+}
+
+/// One step of [`find_substitute_global`]: returns its backend if that is better than `best`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn better_global(
+    service: *const ServiceEntry,
+    handshake: *mut Handshake,
+    seed: u32,
+    step: u32,
+    best: u64,
+) -> u64 {
+    let rank_of_best = Rank((best >> 32) as u32);
+    // SAFETY: null or valid, see `tables`.
+    let Some(service) = unsafe { service.as_ref() }.filter(|_| rank_of_best < Rank::BEST) else {
+        return best;
+    };
+    let Some(index) = substitute(&ServiceMaps, service, seed, step) else { return best };
+    let rank = rank_global(service, handshake, index);
+    if Rank(rank as u32) > rank_of_best { rank << 32 | u64::from(index) } else { best }
+}
+
+/// Returns the [`Rank`] of the backend with an index.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn rank_global(service: *const ServiceEntry, handshake: *mut Handshake, index: u32) -> u64 {
+    let Some(backend) = ServiceMaps.backend(index).filter(|backend| !backend.address.is_none()) else {
+        return 0;
+    };
+    // SAFETY: null or valid, see `tables`.
+    let Some(service) = (unsafe { service.as_ref() }) else { return 0 };
+    let mut key = BackendKey::limit(backend.address, backend.port);
+    // SAFETY: null or valid, see `tables`.
+    let Some(handshake) = (unsafe { handshake.as_mut() }) else {
+        (key.client, key.service) = (BackendKey::NODE, service.service);
+        return Rank::new(!allowance(&key, 0), backend.weight == 0, false).0.into();
+    };
+    if service.has_limit != 0 && !allowance(&key, 0) {
+        return 0;
+    }
+    (key.client, key.service) = (handshake.client, service.service);
+    let is_ejected = !allowance(&key, 0);
+    let state = state_of(handshake);
+    let rank = Rank::new(is_ejected, backend.weight == 0, !state.is_skipped() && state.is_before_last());
+    if state.is_skipped() {
+        return rank.0.into();
+    }
+    let lowered = after_tries_global(handshake, backend, rank.0);
+    // A session has the same substitute before and after the ejection of its backend.
+    if service.affinity_seconds > 0 && lowered != 0 { rank.0.into() } else { lowered }
+}
+
+/// Lowers a rank by the tries of a handshake, see [`Rank::after`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn after_tries_global(handshake: *const Handshake, backend: *const Backend, rank: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(handshake), Some(backend)) = (unsafe { (handshake.as_ref(), backend.as_ref()) }) else {
+        return 0;
+    };
+    const _: () = assert!(MAX_TRIES == 3);
+    let mut candidate =
+        TriedBackend { address: backend.address, port: backend.port, ..TriedBackend::default() };
+    locate(&mut candidate);
+    let rank = Rank(rank).after(&handshake.tried[0], reloaded(&candidate));
+    let has_second = state_of(handshake).present() > 0;
+    (if has_second { rank.after(&handshake.tried[1], reloaded(&candidate)) } else { rank }).0.into()
+}
+
+/// See [`redirect`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn redirect_global(
+    flow: *const Flow,
+    tag: u32,
+    backend: *const TriedBackend,
+    receiver: *mut ServiceFlow,
+) -> u64 {
+    // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
+    let (Some(flow), Some(backend), Some(found)) =
+        (unsafe { (flow.as_ref(), backend.as_ref(), receiver.as_mut()) })
+    else {
+        return Reason::CONNECTION_NOT_TRACKED.0.into();
+    };
+    let flow_key = request_key(flow, tag as u16);
+    let (flow_key, now) = (reloaded(&flow_key), to_nanoseconds(flow.time));
+    if service_nat::existing_backend(&Maps, &Redirected(backend), flow, flow_key, now, found) {
+        return EXISTING;
+    }
+    service_nat::assign_backend(&Maps, &Redirected(backend), flow_key, now, found)
+        .map_or_else(|reason| reason.0.into(), |_| NEW)
+}

@@ -1,0 +1,217 @@
+//! `clusterctl connectivity test`: proves the network with temporary pods.
+//!
+//! ```text
+//! workload: creates pods, services, a policy ─► plan: who calls whom (pure) ─► probe: runs in each pod ─► report
+//! ```
+
+mod plan;
+mod probe;
+mod workload;
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{anyhow, bail};
+use clap::{Args, Subcommand};
+use futures_util::future::{join_all, try_join_all};
+use landbridge_output::{API_VERSION, Format, Mark, eprintln, escaped, print_line};
+use serde::Serialize;
+use tokio::time::Instant;
+
+use self::plan::{Check, Kind};
+use self::workload::Workload;
+use crate::client::contexts::Contexts;
+use crate::client::mesh::Mesh;
+use crate::terminal::completion::clusters;
+use crate::terminal::signals::Signals;
+use crate::{PARTIAL, PROBLEMS, runtime};
+
+/// Longest wait for the connection to a cluster.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Failures that the table shows for each kind of check.
+const SHOWN_FAILURES: usize = 5;
+
+/// Test the network with temporary pods
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Connectivity {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Test(Box<Test>),
+    /// Answer the probes of other pods
+    #[command(hide = true)]
+    Serve {
+        name: String,
+    },
+    /// Run the probes on the first line of the input
+    #[command(hide = true)]
+    Probe,
+}
+
+/// Check pods, services, node ports, DNS, policies and large packets, within and between clusters
+///
+/// It starts a few pods in a new namespace of each cluster, and deletes it again, also after Ctrl-C. The pods use the image of the
+/// agents, and need no privileges. Connected clusters are also tested with each other. It needs Kubernetes.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+struct Test {
+    /// Clusters to test [default: all of the configuration, or the current context]
+    #[arg(value_name = "CLUSTER", add = clusters())]
+    clusters: Vec<String>,
+    /// Number of nodes in each cluster that get a pod
+    #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=20))]
+    nodes: u8,
+    /// Only use nodes with these labels, such as pool=new
+    #[arg(long, value_name = "SELECTOR")]
+    node_selector: Option<String>,
+    /// Longest wait for the pods to start
+    #[arg(long, default_value = "2m", value_name = "DURATION")]
+    timeout: humantime::Duration,
+    /// Test nothing, and delete the namespaces of all tests, such as those of a killed command
+    #[arg(long)]
+    cleanup: bool,
+    /// Output format
+    #[arg(short, long, default_value = "table", value_name = "FORMAT", value_parser = Format::without_columns())]
+    output: Format,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl connectivity test paris rome
+
+  # Test a new group of nodes
+  clusterctl connectivity test paris --node-selector pool=new --nodes 5
+
+Exit codes:
+  0  all checks passed
+  1  the test did not run
+  3  a check failed
+  5  some clusters did not respond, or still have the namespace";
+
+/// The document for programs.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Report {
+    api_version: &'static str,
+    kind: &'static str,
+    checks: Vec<Outcome>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Outcome {
+    #[serde(flatten)]
+    check: Check,
+    /// `None` if it has passed.
+    error: Option<String>,
+}
+
+impl Connectivity {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        runtime()?.block_on(async {
+            match self.command {
+                Command::Test(test) => test.run().await,
+                Command::Serve { name } => probe::serve(name).await,
+                Command::Probe => probe::run_input().await.map(|()| ExitCode::SUCCESS),
+            }
+        })
+    }
+}
+
+impl Test {
+    async fn run(&self) -> anyhow::Result<ExitCode> {
+        let mesh = Mesh::of(self.contexts.find_all(&self.clusters)?, CONNECT_TIMEOUT).await;
+        for error in &mesh.unreachable {
+            eprintln!("{} not tested: {error:#}", Mark::Bad);
+        }
+        if mesh.members.is_empty() {
+            bail!("no cluster responds");
+        }
+        // The same in all clusters, for the global service. Tests at the same time have different ones.
+        let micros = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
+        let namespace = format!("landbridge-test-{:06x}", micros & 0xff_ffff);
+        let workloads =
+            try_join_all(mesh.members.iter().map(|member| Workload::new(member, &namespace))).await?;
+        if self.cleanup {
+            for workload in &workloads {
+                let count = workload.delete_all().await?;
+                print_line(format_args!(
+                    "{} cluster {}: deleted {count} namespaces",
+                    Mark::Good,
+                    workload.cluster
+                ))?;
+            }
+            return Ok(if mesh.unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) });
+        }
+        let mut signals = Signals::new()?;
+        eprintln!("starting pods in the namespace {namespace}");
+        let outcomes = tokio::select! {
+            outcomes = self.test(&workloads) => outcomes,
+            () = signals.next() => Err(anyhow!("interrupted")),
+        };
+        let mut is_complete = mesh.unreachable.is_empty();
+        for error in
+            join_all(workloads.iter().map(Workload::delete)).await.into_iter().filter_map(Result::err)
+        {
+            eprintln!("{} {error:#}; run `clusterctl connectivity test --cleanup` later", Mark::Bad);
+            is_complete = false;
+        }
+        let report = Report { api_version: API_VERSION, kind: "ConnectivityTest", checks: outcomes? };
+        print_line(self.output.document(&report)?.unwrap_or_else(|| summary(&report.checks)))?;
+        Ok(match report.checks.iter().any(|outcome| outcome.error.is_some()) {
+            true => ExitCode::from(PROBLEMS),
+            false if is_complete => ExitCode::SUCCESS,
+            false => ExitCode::from(PARTIAL),
+        })
+    }
+
+    async fn test(&self, workloads: &[Workload]) -> anyhow::Result<Vec<Outcome>> {
+        let (deadline, selector) = (Instant::now() + *self.timeout, self.node_selector.as_deref());
+        let started = workloads.iter().map(|workload| workload.start(self.nodes.into(), selector, deadline));
+        let clusters = try_join_all(started).await?;
+        let pods = workloads
+            .iter()
+            .zip(&clusters)
+            .flat_map(|(workload, cluster)| cluster.pods.iter().map(move |pod| (workload, cluster, pod)));
+        let outcomes = try_join_all(pods.map(async |(workload, cluster, pod)| {
+            let checks = plan::checks(&clusters, cluster, pod);
+            let errors = workload.probe(&pod.name, checks.iter().map(|check| &check.probe).collect()).await?;
+            anyhow::Ok(checks.into_iter().zip(errors).map(|(check, error)| Outcome { check, error }))
+        }));
+        Ok(outcomes.await?.into_iter().flatten().collect())
+    }
+}
+
+/// Returns one line for each kind of check, with its first failures.
+fn summary(outcomes: &[Outcome]) -> String {
+    let mut kinds: BTreeMap<(bool, Kind), Vec<&Outcome>> = BTreeMap::new();
+    for outcome in outcomes {
+        kinds.entry((outcome.check.between_clusters, outcome.check.kind)).or_default().push(outcome);
+    }
+    let (mut lines, mut heading) = (Vec::new(), None);
+    for ((is_between, kind), all) in kinds {
+        if heading.replace(is_between) != Some(is_between) {
+            lines.push(if is_between { "Between clusters" } else { "Within clusters" }.to_owned());
+        }
+        let failed: Vec<_> =
+            all.iter().filter_map(|outcome| Some((&outcome.check, outcome.error.as_ref()?))).collect();
+        let mark = if failed.is_empty() { Mark::Good } else { Mark::Bad };
+        lines.push(format!("  {mark} {}: {} of {}", kind.title(), all.len() - failed.len(), all.len()));
+        for (Check { from, to, probe, .. }, error) in failed.iter().take(SHOWN_FAILURES) {
+            lines.push(escaped(&format!("      {from} to {to} ({}): {error}", probe.target())));
+        }
+        lines.extend((!failed.is_empty()).then(|| format!("      hint: {}", kind.hint())));
+    }
+    lines.push(match outcomes.iter().filter(|outcome| outcome.error.is_some()).count() {
+        0 => format!("all {} checks passed", outcomes.len()),
+        failed => format!("{failed} of {} checks failed; `-o json` lists all", outcomes.len()),
+    });
+    lines.join("\n")
+}

@@ -1,0 +1,60 @@
+//! `clusterctl drill stop`: ends the faults of running drills, whoever has started them.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use clap::Args;
+use landbridge_api::faults::faults_client::FaultsClient;
+use landbridge_api::faults::{ListRequest, RemoveRequest};
+use landbridge_output::{Mark, eprintln, escaped, print_line};
+
+use crate::client::admin::{CALL_TIMEOUT, Cluster};
+use crate::client::mesh::Mesh;
+use crate::terminal::reading::Asking;
+use crate::{PARTIAL, runtime};
+
+/// End the faults of all running drills, also those of others
+///
+/// Each drill ends with its next call to a cluster, and writes its report.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  clusterctl drill stop")]
+pub(super) struct Stop {
+    #[command(flatten)]
+    asking: Asking,
+}
+
+impl Stop {
+    pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
+        runtime()?.block_on(async {
+            let mut mesh = Mesh::of(self.asking.contexts()?, self.asking.timeout().max(CALL_TIMEOUT)).await;
+            let mut stopped = BTreeSet::new();
+            for member in &mesh.members {
+                match stop(&member.cluster).await {
+                    Ok(ids) => stopped.extend(ids),
+                    Err(status) => mesh.unreachable.push(member.cluster.error(&status)),
+                }
+            }
+            for id in &stopped {
+                print_line(format_args!("{} stopped the fault {}", Mark::Good, escaped(id)))?;
+            }
+            for error in &mesh.unreachable {
+                eprintln!("{} {error:#}", Mark::Bad);
+            }
+            if stopped.is_empty() && mesh.unreachable.is_empty() {
+                print_line("no drill has a fault at the moment")?;
+            }
+            Ok(if mesh.unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) })
+        })
+    }
+}
+
+/// Returns the IDs of the faults that the cluster had.
+async fn stop(cluster: &Cluster) -> Result<Vec<String>, tonic::Status> {
+    let mut client = FaultsClient::new(cluster.channel.clone());
+    let faults = client.list(ListRequest {}).await?.into_inner().faults;
+    let ids: Vec<String> = faults.into_iter().filter_map(|active| Some(active.fault?.id)).collect();
+    for id in &ids {
+        client.remove(RemoveRequest { id: id.clone(), stop: true }).await?;
+    }
+    Ok(ids)
+}

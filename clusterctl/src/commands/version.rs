@@ -1,0 +1,35 @@
+//! `clusterctl version`: the versions of this program and of the clusters.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use landbridge_output::{escaped, print_line};
+
+use crate::terminal::reading::{Asking, SUMMARY};
+use crate::{PARTIAL, runtime};
+
+/// Print the versions of this program and of the clusters
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  clusterctl version\n  clusterctl version --client")]
+pub(crate) struct Version {
+    /// Only that of this program
+    #[arg(long)]
+    client: bool,
+    #[command(flatten)]
+    asking: Asking,
+}
+
+impl Version {
+    pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
+        print_line(concat!("clusterctl: ", env!("CARGO_PKG_VERSION")))?;
+        if self.client {
+            return Ok(ExitCode::SUCCESS);
+        }
+        let answers = runtime()?.block_on(self.asking.ask(SUMMARY))?;
+        for cluster in &answers.clusters {
+            print_line(escaped(&format!("cluster {}: {}", cluster.cluster, cluster.version)))?;
+        }
+        answers.report_unreachable();
+        Ok(if answers.unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(PARTIAL) })
+    }
+}
