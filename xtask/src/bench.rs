@@ -13,8 +13,10 @@ use crate::{cache::Cache, cargo, process, setup, workspace};
 
 /// The last commit in which apiserver and agents compute everything again after each change.
 const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
+/// A commit without second tries and outlier detection.
+const BEFORE_SECOND_TRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
 
-/// Run a benchmark: kvstore, datapath, datapath-programs, flows, kubernetes, source, mesh or lab
+/// Run a benchmark: kvstore, datapath, datapath-programs, failover, flows, kubernetes, source, mesh or lab
 ///
 /// Compares Landbridge with other software in the same run. `cargo xtask setup --full` installs that
 /// software.
@@ -42,9 +44,17 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     // An earlier build overwrites our program, so it comes first.
     if args.name == "mesh" && has_case(&args.rest, "apiserver-change") && !args.rest.iter().any(needs_no_peer)
     {
-        earlier_build("landbridge-apiserver")?;
+        earlier_build(EARLIER_BUILD, "landbridge-apiserver")?;
     }
-    if args.name == "kubernetes" || args.name == "flows" || args.name == "mesh" {
+    if args.name == "failover" {
+        if !args.rest.iter().any(needs_no_peer) {
+            earlier_build(BEFORE_SECOND_TRIES, "landbridge-cni")?;
+            args.rest
+                .extend(["--peer".into(), earlier_build(BEFORE_SECOND_TRIES, "landbridge-agent")?.into()]);
+        }
+        build("landbridge-demo", &workspace::root())?;
+    }
+    if ["kubernetes", "failover", "flows", "mesh"].iter().any(|name| args.name == *name) {
         for package in ["landbridge-agent", "landbridge-apiserver", "clusterctl"] {
             build(package, &workspace::root())?;
         }
@@ -58,7 +68,7 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     for (name, program) in programs {
         if args.name == name && needs_programs {
             if !args.rest.iter().any(needs_no_peer) {
-                args.rest.extend(["--peer".into(), earlier_build(program)?.into()]);
+                args.rest.extend(["--peer".into(), earlier_build(EARLIER_BUILD, program)?.into()]);
             }
             build(program, &workspace::root())?;
         }
@@ -84,10 +94,10 @@ pub(crate) fn build(package: &str, source: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a program of [`EARLIER_BUILD`]. The first call builds it, which takes minutes, and keeps it in the
+/// Returns a program of a commit. The first call builds it, which takes minutes, and keeps it in the
 /// cache.
-fn earlier_build(program: &str) -> anyhow::Result<PathBuf> {
-    let folder = Cache::open()?.peers().join(format!("landbridge-{}", &EARLIER_BUILD[..7]));
+fn earlier_build(commit: &str, program: &str) -> anyhow::Result<PathBuf> {
+    let folder = Cache::open()?.peers().join(format!("landbridge-{}", &commit[..7]));
     let (kept, source) = (folder.join(program), folder.join("source"));
     if kept.is_file() {
         return Ok(kept);
@@ -98,10 +108,10 @@ fn earlier_build(program: &str) -> anyhow::Result<PathBuf> {
         git
     };
     if !source.is_dir() {
-        process::run_quietly(git().args(["worktree", "add", "--detach"]).arg(&source).arg(EARLIER_BUILD))
+        process::run_quietly(git().args(["worktree", "add", "--detach"]).arg(&source).arg(commit))
             .context("the benchmark needs the history of the repository: run `git fetch --unshallow`")?;
     }
-    build(program, &source)?;
+    build(if program == "landbridge-cni" { "landbridge-agent" } else { program }, &source)?;
     // Only a complete file gets the final name.
     let copy = folder.join(format!(".{program}"));
     fs::copy(workspace::target_dir().join("release").join(program), &copy)

@@ -22,7 +22,7 @@ pub(crate) struct Options {
     ours: Option<PathBuf>,
     /// Update the table in tests/bench/RESULTS.md
     #[arg(long)]
-    write: bool,
+    pub(crate) write: bool,
 }
 
 impl Options {

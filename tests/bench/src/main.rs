@@ -7,6 +7,7 @@
 mod datapath;
 mod datapath_programs;
 mod earlier_build;
+mod failover;
 mod flows;
 mod kubernetes;
 mod kvstore;
@@ -50,6 +51,7 @@ Examples:
 enum Bench {
     Datapath(datapath::Args),
     DatapathPrograms(datapath_programs::Args),
+    Failover(failover::Args),
     Flows(flows::Args),
     Kubernetes(kubernetes::Args),
     Kvstore(kvstore::Args),
@@ -89,6 +91,7 @@ fn run(args: Args) -> Result<()> {
     let report: Report = match args.bench {
         Bench::Datapath(datapath) => datapath.measure()?,
         Bench::DatapathPrograms(programs) => programs.measure()?,
+        Bench::Failover(failover) => failover.measure()?,
         Bench::Flows(flows) => flows.measure()?,
         Bench::Load(side) => return side.run(),
         Bench::Flood(flood) => return flood.run(),
