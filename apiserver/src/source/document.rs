@@ -15,6 +15,12 @@ pub(super) struct Document {
 }
 
 impl Document {
+    pub(super) fn parse<T: serde::de::DeserializeOwned>(&self) -> Result<T, serde_saphyr::Error> {
+        // By default, serde-saphyr 2.1 refuses more than 32 lines of comments before an item of a list.
+        let options = serde_saphyr::options! { budget: serde_saphyr::budget! { max_buffered_comment_events: usize::MAX } };
+        serde_saphyr::from_str_with_options(&self.text, options)
+    }
+
     /// Returns the position in the file, or `None` if it is unknown.
     pub(super) fn position(&self, location: Location) -> Option<Position> {
         let line = location.line() + self.lines_before as u64;
@@ -30,7 +36,7 @@ impl Document {
         struct List {
             items: Option<Vec<Spanned<IgnoredAny>>>,
         }
-        let list: List = serde_saphyr::from_str(&self.text)?;
+        let list: List = self.parse()?;
         let items = list.items.into_iter().flatten();
         Ok(items.filter_map(|item| self.item(item.defined)).collect())
     }

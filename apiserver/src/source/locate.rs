@@ -12,7 +12,7 @@ use crate::objects::FieldPath;
 
 /// Returns the position of the field, or of its innermost existing parent.
 pub(super) fn locate(document: &Document, path: &FieldPath) -> Option<Position> {
-    let root: Spanned<Tree> = serde_saphyr::from_str(&document.text).ok()?;
+    let root: Spanned<Tree> = document.parse().ok()?;
     let mut found = root.referenced;
     let mut tree = root.value;
     for segment in path.segments() {

@@ -256,7 +256,7 @@ fn located_error(document: &Document, error: &FieldError) -> ManifestError {
 }
 
 pub(super) fn parse<T: DeserializeOwned>(document: &Document) -> Result<T, ManifestError> {
-    serde_saphyr::from_str(&document.text).map_err(|error| parse_error(document, &error))
+    document.parse().map_err(|error| parse_error(document, &error))
 }
 
 fn parse_error(document: &Document, error: &serde_saphyr::Error) -> ManifestError {
