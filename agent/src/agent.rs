@@ -25,6 +25,7 @@ use crate::cni::installation::CniDirs;
 use crate::config::Config;
 use crate::datapath::endpoints::{EndpointClient, EndpointTable};
 use crate::datapath::faults::FaultClient;
+use crate::datapath::proxy::{HandoverServer, ProxyKeeper};
 use crate::datapath::reconciler::HealthChecks;
 use crate::datapath::reconciler::{self, Inputs, Outputs, Reconciler};
 use crate::datapath::state_dir::StateDir;
@@ -79,6 +80,7 @@ pub struct Agent {
     sockets: SocketTerminator,
     drained_sockets: DrainedSockets,
     outliers: OutlierDetector,
+    handover: Option<HandoverServer>,
     slow_start_file: SlowStartFile,
     node_api: (NodeService, NodeSocket),
     status_server: StatusServer,
@@ -167,12 +169,21 @@ impl Agent {
         let usage = datapath.take_usage().context("the usage of the maps has a reader")?;
         let events = datapath.take_events().context("the events have a reader")?;
 
+        let proxy = (config.proxy_folder(), config.dns_denial);
+        let proxy =
+            ProxyKeeper::set_up(proxy, &netlink, &mut datapath, (network.pod_mtu, cidr.has_ipv6())).await;
+        let failed = |error: &_| {
+            warn!(error = format!("{error:#}"), "the node cannot have a proxy, which rules for DNS need");
+        };
+        let (proxy, handover) = proxy.inspect_err(failed).ok().unzip();
+
         let (store_events, events_to_apply) = mpsc::channel(EVENT_QUEUE_LEN);
         let (endpoints, endpoint_requests) = EndpointClient::new();
         let (faults, fault_requests) = FaultClient::new();
         let (status, sync_status) = watch::channel(SyncStatus::default());
         let (service_health, service_reports) = watch::channel(Arc::default());
         let (view, queries) = NodeView::new(sync_status, service_reports);
+        let view = view.with_proxy(config.proxy_folder());
         let backend_health = datapath.take_backend_health().context("the health of backends has a reader")?;
         let outliers = OutlierDetector::new(backend_health, view.clone(), service_health);
         let (drained_sockets, drained_connections) = DrainedSockets::new(view.clone());
@@ -197,6 +208,7 @@ impl Agent {
             local: local_node(&config),
             datapath,
             endpoints: EndpointTable::load(cidr, state)?,
+            proxy,
             netlink,
             network,
             uplinks,
@@ -257,6 +269,7 @@ impl Agent {
             sockets,
             drained_sockets,
             outliers,
+            handover,
             slow_start_file,
             prober,
             health_checks: open_ports,
@@ -311,6 +324,9 @@ impl Agent {
         tasks.spawn_cancellable("socket termination", async move { self.sockets.run().await });
         tasks.spawn_cancellable("drained backends", async move { self.drained_sockets.run().await });
         tasks.spawn_cancellable("outlier detection", async move { self.outliers.run().await });
+        if let Some(handover) = self.handover {
+            tasks.spawn_cancellable("handover to the proxy", async move { Ok(handover.run().await?) });
+        }
         if let Some((dirs, socket)) = self.cni_installation {
             tasks.spawn_cancellable("CNI installation", dirs.keep_installed(socket, self.view.clone()));
         }

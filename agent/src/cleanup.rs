@@ -16,6 +16,7 @@ use crate::config::Places;
 use crate::datapath::state_dir::StateDir;
 use crate::host::netlink::Netlink;
 use crate::host::node_network::OVERLAY_INTERFACE;
+use crate::host::proxy_namespace::PROXY_INTERFACE;
 use crate::host::routes::{self, RouteChange};
 use crate::services::address_announcer;
 
@@ -83,6 +84,8 @@ impl CleanupArgs {
         }
         address_announcer::clean_up(&netlink).await?;
         netlink.remove_link(OVERLAY_INTERFACE).await?;
+        // The proxy ends without it.
+        netlink.remove_link(PROXY_INTERFACE).await?;
         block_in_place(|| Datapath::remove(bpf_dir))?;
         drop(state);
         for directory in [bpf_dir, state_dir].into_iter().chain(&self.delete) {

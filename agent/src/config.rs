@@ -14,6 +14,7 @@ use landbridge_kvstore_client::{ClientOptions, TlsFiles};
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, InvalidClusterId, MaxClusters, NODE_PORTS, ObjectName,
 };
+use landbridge_proxy::control::{DnsDenial, Folder};
 
 use crate::cni::installation::CniDirs;
 use crate::host::node_network::Routing;
@@ -183,6 +184,16 @@ pub struct Args {
     /// enforced.
     #[arg(long, env = "LANDBRIDGE_AGENT_POLICY_AUDIT_MODE", help_heading = "Network")]
     policy_audit_mode: bool,
+    /// The answer to a DNS query that no policy allows
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_DNS_DENIAL",
+        value_name = "CODE",
+        value_enum,
+        default_value_t,
+        help_heading = "Network"
+    )]
+    dns_denial: DnsDenial,
 
     /// How BPF programs attach to network interfaces
     #[arg(
@@ -432,6 +443,7 @@ pub struct Config {
     pub services: ServiceArgs,
     pub masquerade_ports: RangeInclusive<u16>,
     pub policy_audit_mode: bool,
+    pub dns_denial: DnsDenial,
     /// Limit of the events that each CPU reports.
     pub events_per_second: NonZeroU32,
     pub server: ServerConfig,
@@ -439,6 +451,11 @@ pub struct Config {
 }
 
 impl Config {
+    /// The folder that the agent shares with the proxy.
+    pub(crate) fn proxy_folder(&self) -> Folder {
+        Folder(self.socket.with_file_name("proxy"))
+    }
+
     /// The settings that switch parts of the BPF programs on, as [`NodeConfig::flags`].
     pub(crate) fn datapath_flags(&self) -> u32 {
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
@@ -497,6 +514,7 @@ impl TryFrom<Args> for Config {
             services: args.services,
             masquerade_ports: args.masquerade_ports,
             policy_audit_mode: args.policy_audit_mode,
+            dns_denial: args.dns_denial,
             events_per_second: args.hubble.events_per_second,
             server: args.hubble.config(),
             map_sizes,

@@ -9,6 +9,7 @@
 
 pub(crate) mod endpoints;
 pub(crate) mod faults;
+pub(crate) mod proxy;
 pub(crate) mod reconciler;
 pub(crate) mod state_dir;
 pub(crate) mod view;

@@ -169,6 +169,12 @@ ones avoid it while there are other backends. A lossy path is used again after 2
 
 Look at the network between the nodes. If nearly all paths of one node are bad, look at its load and its interfaces."
 
+    PROXY "M0313" Nodes "proxies run where pods need them"
+    "Pods of the node have rules for DNS, but landbridge-proxy does not run. Their queries are dropped, unless a rule allows all
+names. Either way they learn no addresses for toFQDNs. Open connections go on.
+
+The agent tries to start the program beside its own every five seconds. Its log says why that fails."
+
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Changes in the other cluster do not arrive. Traffic to it continues as long as its nodes respond.
 
@@ -268,6 +274,12 @@ service come from several clusters, and go to several clusters. They fail as soo
 
 Add a condition for io.cilium.k8s.policy.cluster to the selector: {operator: Exists} selects all clusters, and {operator:
 In, values: [a, b]} some of them."
+
+    POLICY_NAMES "M0607" Policies "rules for names have a rule for DNS"
+    "toFQDNs allows the addresses in the answers that a pod has got. The node sees these answers only if rules.dns allows the
+query. Without such a rule, toFQDNs allows nothing.
+
+Add an egress rule for the DNS server, with port 53, protocol ANY, and rules: {dns: [{matchPattern: '*'}]}."
 }
 
 /// Finds a check by its code, in upper or lower case.

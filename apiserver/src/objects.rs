@@ -20,6 +20,7 @@ pub(crate) mod label_keys;
 pub mod load_balancer_pool;
 
 // One folder for each kind. `kinds` has their table.
+mod cidr_group;
 pub mod endpoint_slice;
 pub mod namespace;
 pub mod node;
@@ -37,6 +38,7 @@ use imbl::OrdMap;
 use landbridge_kvstore_schema::{NamespacedName, ObjectName};
 use tokio::sync::watch;
 
+pub use cidr_group::CidrGroup;
 pub use endpoint_slice::{Endpoint, EndpointSlice, EndpointSubset, Endpoints};
 pub use fields::{FieldError, FieldPath, Warnings};
 pub(crate) use kinds::Reader;

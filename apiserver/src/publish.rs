@@ -21,6 +21,7 @@ mod publication;
 mod published_names;
 mod publisher;
 mod records;
+mod references;
 mod services;
 mod session;
 mod state;

@@ -72,6 +72,14 @@ nodePort:
 enableIPv4Masquerade: true
 # Report traffic that policies deny, but forward it
 policyAuditMode: false
+proxy:
+  # Run the proxy for DNS rules in pods of its own. Otherwise each agent starts one when needed, which ends with the agent's pod
+  enabled: true
+  # Requests and limits of each proxy
+  resources: {requests: {cpu: 10m, memory: 16Mi}}
+dnsProxy:
+  # The answer to a query that no policy allows: nameError (NXDOMAIN) or refused. With refused, musl and c-ares give up early
+  dnsRejectResponseCode: nameError
 hubble:
   # Keep recent flows on each node, for `clusterctl observe`, `top` and `ui`, and the metrics `hubble_*`. `why`, `bpf` and drills work
   # without it. Cilium's own Hubble Relay works, too: it connects to the service `hubble-peer`.

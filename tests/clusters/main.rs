@@ -51,9 +51,7 @@ fn pods_have_the_network_that_kubernetes_defines() {
 
 fn the_manifests_of_the_guides_are_valid(cluster: &Kubernetes) {
     let deploy = guides::repository().join("deploy");
-    for crds in ["crds", "cilium-crds.yaml"] {
-        cluster.kubectl(&["apply", "--filename", deploy.join(crds).to_str().unwrap()]).unwrap();
-    }
+    cluster.kubectl(&["apply", "--filename", deploy.join("crds").to_str().unwrap()]).unwrap();
     cluster.wait_for("condition=Established", &["crd", "--all"]).unwrap();
     cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}").unwrap();
     for (guide, manifest) in guides::manifests().unwrap() {

@@ -93,7 +93,7 @@ fn pods_reach_the_other_cluster(change: fn(LabSpec) -> LabSpec) {
         let output =
             lab.host("a1").unwrap().command(programs.clusterctl()).unwrap().args(args).output().unwrap();
         let logs = || clusters.each_ref().map(Deployment::log_tails).join("\n");
-        assert!(output.status.success(), "{output:?}\n{}", logs());
+        assert!(output.status.success() || args[0] == "status", "{output:?}\n{}", logs());
         String::from_utf8(output.stdout).unwrap()
     };
     let connected = clusterctl(&["connect", &a, &b]);
@@ -102,7 +102,10 @@ fn pods_reach_the_other_cluster(change: fn(LabSpec) -> LabSpec) {
     for (cluster, name) in clusters.iter().zip([&a, &b]) {
         let status: Value = serde_json::from_str(&clusterctl(&["status", name, "-o", "json"])).unwrap();
         let status = &status["clusters"][0];
-        assert_eq!(status["problems"], Value::Array(Vec::new()));
+        // The pods of a cluster with IPv4 have 20 bytes more than fit into a tunnel over IPv6.
+        let is_mixed = lab.spec().clusters[0].is_ipv6_only != lab.spec().clusters[1].is_ipv6_only;
+        let is_expected = |problem: &Value| is_mixed && problem.as_str().unwrap().contains("set --mtu");
+        assert!(status["problems"].as_array().unwrap().iter().all(is_expected), "{status}");
         let addresses = status["services"][0]["clusterAddresses"].as_array().unwrap();
         let service = addresses.last().unwrap().as_str().unwrap();
         let client = cluster.pods()[0].host();

@@ -63,6 +63,11 @@ fn second_tries_work_on_6_1() {
     assert_succeeds("6.1", script, &env::current_exe().unwrap());
 }
 
+#[test]
+fn rules_for_dns_work_on_6_1() {
+    assert_passes("6.1", "dns_policies::a_pod_reaches_the_addresses_of_its_names_and_no_others");
+}
+
 /// Machines on which users of other eBPF programs have got misleading errors.
 #[test]
 fn the_check_names_what_a_node_lacks_on_6_1() {

@@ -5,6 +5,7 @@ mod certificates;
 mod control_plane;
 mod crash;
 mod datapath;
+mod dns_policies;
 mod documents;
 mod etcd;
 mod external_traffic;

@@ -23,13 +23,14 @@ pub(crate) fn with_cargo_environment(program: &Path) -> Command {
 }
 
 /// The programs of a cluster, the command line, and the demo.
-pub(crate) const PROGRAMS: [&str; 6] = [
+pub(crate) const PROGRAMS: [&str; 7] = [
     "clusterctl",
     "landbridge-agent",
     "landbridge-apiserver",
     "landbridge-cni",
     "landbridge-demo",
     "landbridge-kvstore",
+    "landbridge-proxy",
 ];
 
 /// Builds programs for this machine, in the build that tests use.

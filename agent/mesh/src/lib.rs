@@ -55,7 +55,10 @@ pub use mesh::{
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};
 pub use nodes::topology::MeshNode;
-pub use policy::{NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch, PolicyName};
+pub use policy::{
+    DnsRules, NameSelector, NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch, PolicyName,
+    ProxiedPod, ProxyRules,
+};
 pub use problem::{ApplyError, Problem};
 pub use services::drains::DrainedBackend;
 pub use services::outliers::{CalledService, Outliers};

@@ -32,7 +32,7 @@ use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
 use crate::{
     ApplyError, CalledService, DrainedBackend, MacAddress, MapContents, MapLimits, PathMtus, PathQuality,
-    Problem, Reachability,
+    Problem, ProxyRules, Reachability,
 };
 
 pub use address_names::AddressName;
@@ -70,6 +70,8 @@ pub struct Mesh {
     pods: BTreeMap<NamespacedName, LocalPod>,
     services: BTreeMap<NamespacedName, LocalService>,
     policies: Policies,
+    /// As of the last pass.
+    proxy_rules: Arc<ProxyRules>,
     /// CIDRs of this cluster's services.
     service_cidrs: Vec<IpPrefix>,
     /// All addresses of this node's interfaces, except those for this node alone.
@@ -132,6 +134,7 @@ impl Mesh {
             pods: BTreeMap::new(),
             services: BTreeMap::new(),
             policies: Policies::default(),
+            proxy_rules: Arc::default(),
             service_cidrs: Vec::new(),
             node_addresses: BTreeSet::new(),
             store: BTreeSet::new(),
@@ -355,6 +358,16 @@ impl Mesh {
     pub fn pod(&self, pod: &NamespacedName) -> Option<&LocalPod> {
         let found = self.pods.get(pod)?;
         self.own.identities().contains_key(&NumericIdentity(found.identity)).then_some(found)
+    }
+
+    /// Returns the rules for the proxy, as of the last pass. It needs them before the maps have the writes of that pass.
+    pub const fn proxy_rules(&self) -> &Arc<ProxyRules> {
+        &self.proxy_rules
+    }
+
+    /// Returns the `toFQDNs` selector that is a peer in a rule set.
+    pub fn name_selector(&self, set: landbridge_bpf_maps::PolicySet, peer: u32) -> Option<&str> {
+        self.policies.selector(set, peer).map(landbridge_kvstore_schema::DnsPattern::as_str)
     }
 
     /// The record of this node.

@@ -31,6 +31,7 @@ mod named_ports;
 mod nearest_rule;
 mod peer_addresses;
 mod port_range;
+mod proxy_rules;
 mod receiver_rules;
 mod resolution;
 mod rule_sets;
@@ -42,10 +43,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use landbridge_bpf_maps::{KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity};
+use landbridge_bpf_maps::{
+    Address, Endpoint, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
+};
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy, PolicyPeer,
-    PolicyRule, RecordError, Selector,
+    ClusterId, ClusterName, DnsPattern, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy,
+    PolicyPeer, PolicyRule, RecordError, Selector,
 };
 
 use crate::nodes::topology::Topology;
@@ -57,6 +60,7 @@ pub use name::PolicyName;
 pub(crate) use named_ports::Subject;
 pub use nearest_rule::NearestRule;
 pub(crate) use nearest_rule::{is_of_namespace, port_text};
+pub use proxy_rules::{DnsRules, NameSelector, ProxiedPod, ProxyRules};
 pub(crate) use subject::NAMESPACE_LABEL;
 
 use cidr_identities::CidrIdentities;
@@ -163,6 +167,30 @@ impl Policies {
     /// Returns what the rules of a pod depend on, as of the last [`Policies::rule_sets_of`].
     pub(crate) fn subject(&self, pod: &NamespacedName) -> Option<&Subject> {
         self.subjects.get(pod)
+    }
+
+    /// Returns the rules for the proxy, for these entries of `ENDPOINTS`.
+    pub(crate) fn proxy_rules(&self, endpoints: &BTreeMap<Address, Endpoint>) -> ProxyRules {
+        let rule_sets = self.rule_sets.dns_rules();
+        let pods = endpoints.iter().filter(|(_, pod)| rule_sets.contains_key(&pod.egress.0)).map(
+            |(address, pod)| {
+                let is_audited = pod.flags & Endpoint::AUDIT != 0;
+                ((*address).into(), ProxiedPod { tag: pod.tag(), rule_set: pod.egress.0, is_audited })
+            },
+        );
+        ProxyRules { pods: pods.collect(), rule_sets }
+    }
+
+    /// Returns whether the rules for DNS of a rule set allow a name (`None` without any), and the selectors that match it.
+    pub(crate) fn about_name(&self, set: PolicySet, name: &str) -> (Option<bool>, Vec<u32>) {
+        let Some(rules) = self.rule_sets.find(set) else { return (None, Vec::new()) };
+        let selectors = rules.selectors.iter().filter(|selector| selector.matches(name));
+        (rules.allows_query(name), selectors.map(proxy_rules::number_of).collect())
+    }
+
+    /// Returns the selector with a number, in a rule set.
+    pub(crate) fn selector(&self, set: PolicySet, number: u32) -> Option<&DnsPattern> {
+        self.rule_sets.find(set)?.selectors.iter().find(|selector| proxy_rules::number_of(selector) == number)
     }
 
     /// Whether a pod that comes, goes or changes may have an effect on egress rules with port names.
@@ -309,6 +337,10 @@ impl Policies {
         let used = merged.values().flat_map(ResolvedPolicy::rule_sets);
         self.cidr_identities = CidrIdentities::new(used.clone().flat_map(RuleSet::cidrs).collect());
         self.rule_sets.assign(used.cloned());
+        let has_too_many =
+            |subject| merged[subject].egress.as_ref().is_some_and(RuleSet::has_too_many_groups);
+        let pods = self.subjects.iter().filter(|(_, subject)| has_too_many(*subject));
+        self.peer_problems.extend(pods.map(|(pod, _)| Problem::TooManyDnsRules { pod: pod.clone() }));
 
         let number = |sets: &RuleSets, rules: &Option<RuleSet>| {
             rules.as_ref().map_or(PolicySet::NOT_ENFORCED, |rules| sets.get(rules))

@@ -39,6 +39,7 @@ use crate::datapath::endpoints::record::{Activation, Attachment, EndpointRecord}
 use crate::datapath::writer::DatapathWriter;
 use crate::host::netlink::Netlink;
 use crate::host::pod_cidr::PodCidr;
+use crate::host::proxy_namespace::PROXY_INTERFACE;
 
 pub(crate) struct Endpoints {
     table: EndpointTable,
@@ -358,7 +359,9 @@ impl Endpoints {
             }
         }
         for interface in datapath.attached_endpoints()? {
-            if !self.table.iter().any(|record| record.host_interface == interface) {
+            if interface != PROXY_INTERFACE
+                && !self.table.iter().any(|record| record.host_interface == interface)
+            {
                 // The programs stay and drop every packet. Without them, every packet would pass.
                 warn!(interface, "interface has no endpoint, its pod has no network: delete the pod");
             }

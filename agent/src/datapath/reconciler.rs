@@ -46,6 +46,7 @@ use self::desired_routes::desired_routes;
 use self::progress::StoreProgress;
 use crate::datapath::endpoints::{EndpointRequest, EndpointTable, Endpoints};
 use crate::datapath::faults::{FaultRequest, Faults};
+use crate::datapath::proxy::{ProxyKeeper, proxy_state};
 use crate::datapath::view::{NodeState, Query, SyncStatus};
 use crate::datapath::writer::{DatapathWriter, NetworkChanged};
 use crate::health::{Health, TargetAddresses, Targets};
@@ -82,6 +83,8 @@ pub(crate) struct Reconciler {
     reachability: Arc<Reachability>,
     /// Faults that drills inject at this node.
     faults: Faults,
+    /// `None` if the kernel cannot have a proxy.
+    proxy: Option<ProxyKeeper>,
     /// Problems that are logged and not solved yet.
     problems: BTreeSet<Problem>,
     /// The problems for the node report.
@@ -144,6 +147,7 @@ pub(crate) struct Node {
     pub(crate) local: LocalNode,
     pub(crate) datapath: Datapath,
     pub(crate) endpoints: EndpointTable,
+    pub(crate) proxy: Option<ProxyKeeper>,
     pub(crate) netlink: Netlink,
     pub(crate) network: NodeNetwork,
     pub(crate) uplinks: Uplinks,
@@ -180,6 +184,7 @@ impl Reconciler {
             progress: StoreProgress::new(took_over),
             reachability: Arc::default(),
             faults: Faults::default(),
+            proxy: node.proxy,
             problems: BTreeSet::new(),
             reported: Arc::default(),
             failovers: Arc::default(),
@@ -251,6 +256,7 @@ impl Reconciler {
                 () = sleep_until(wake_at) => false,
             };
             self.remove_expired_faults().await;
+            self.proxy.iter_mut().for_each(ProxyKeeper::check);
             let is_urgent = self.datapath.use_larger_maps() || is_urgent;
             self.is_dirty |= self.until_traffic_change().is_some_and(|left| left.is_zero());
             if self.is_dirty && (is_urgent || Instant::now() >= self.next_pass) {
@@ -268,6 +274,7 @@ impl Reconciler {
             mesh: &self.mesh,
             endpoints: &self.endpoints,
             datapath: &self.datapath,
+            proxy: self.proxy.as_ref(),
             is_current: self.progress.is_running() && !self.is_dirty,
         }
     }
@@ -278,7 +285,9 @@ impl Reconciler {
         let next_shift = self.until_traffic_change().filter(|_| !self.is_dirty);
         let next_shift = next_shift.map(|left| Instant::now() + left.min(CLOCK_INTERVAL));
         let growth = self.datapath.is_growing().then(|| Instant::now() + GROWTH_INTERVAL);
-        let times = [self.progress.deadline(), growth, next_pass, next_shift, self.next_fault_deadline()];
+        let proxy = self.proxy.as_ref().and_then(ProxyKeeper::next_check);
+        let times =
+            [self.progress.deadline(), proxy, growth, next_pass, next_shift, self.next_fault_deadline()];
         let next = times.into_iter().flatten().min();
         next.unwrap_or_else(|| Instant::now() + AUDIT_INTERVAL)
     }
@@ -481,7 +490,8 @@ impl Reconciler {
         let pass = self.mesh.pass(self.datapath.maps());
         // A check lists the sockets of all pods, which is expensive.
         self.are_sockets_stale |= pass.writes.iter().any(|write| self.datapath.maps().can_make_stale(write));
-        if !self.datapath.write_maps(&pass.writes) {
+        let has_rules = self.proxy.as_mut().is_none_or(|proxy| proxy.publish(self.mesh.proxy_rules()));
+        if !self.datapath.write_maps(&pass.writes) || !has_rules {
             self.is_dirty = true;
             self.mesh.recompute();
         }
@@ -582,6 +592,7 @@ impl Reconciler {
         self.outputs.status.send_if_modified(|status| {
             let now = SyncStatus {
                 has_faults: !self.faults.is_empty(),
+                proxy: proxy_state(self.proxy.as_ref(), self.mesh.proxy_rules()),
                 synced_feeds: self.progress.synced_feeds(),
                 current_at: self.progress.current_at(),
                 applied_revision: self

@@ -14,8 +14,10 @@ pub(crate) mod protocol;
 mod trace;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use landbridge_agent_mesh::{
     AddressName, Arrival, CalledService, Departure, DrainedBackend, FirstPacket, Mesh, MeshNode,
@@ -24,15 +26,19 @@ use landbridge_agent_mesh::{
 use landbridge_api::maps::ListResponse;
 use landbridge_bpf_loader::DatapathError;
 use landbridge_bpf_maps::{Address, ServiceKey, SocketTranslation};
+use landbridge_kvstore_schema::ProxyState;
 use landbridge_kvstore_schema::{
     AppliedDrains, ClusterName, ConnectErrors, EjectionCause, FailoverReport, Labels, NamespacedName,
     ServiceReport,
 };
+use landbridge_proxy::control::{Folder, Request};
+use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::datapath::endpoints::Endpoints;
 use crate::datapath::endpoints::record::EndpointRecord;
+use crate::datapath::proxy::ProxyKeeper;
 use crate::datapath::writer::{DatapathStats, DatapathWriter};
 
 pub(crate) use self::map_entries::{About, MapQuery};
@@ -58,6 +64,7 @@ pub(crate) struct SyncStatus {
     pub(crate) is_written: bool,
     /// Whether a drill injects a fault.
     pub(crate) has_faults: bool,
+    pub(crate) proxy: ProxyState,
     /// The first problems of the last pass, one sentence each.
     pub(crate) problems: Arc<[String]>,
     /// The first of [`Mesh::failovers`](landbridge_agent_mesh::Mesh::failovers).
@@ -154,6 +161,7 @@ pub(crate) struct NodeState<'a> {
     pub(crate) mesh: &'a Mesh,
     pub(crate) endpoints: &'a Endpoints,
     pub(crate) datapath: &'a DatapathWriter,
+    pub(crate) proxy: Option<&'a ProxyKeeper>,
     /// Whether the maps have all that the mesh knows.
     pub(crate) is_current: bool,
 }
@@ -164,6 +172,7 @@ pub(crate) struct NodeView {
     queries: mpsc::Sender<Query>,
     status: watch::Receiver<SyncStatus>,
     service_health: watch::Receiver<Arc<ServiceHealth>>,
+    proxy: Option<Folder>,
 }
 
 impl NodeView {
@@ -173,7 +182,27 @@ impl NodeView {
         service_health: watch::Receiver<Arc<ServiceHealth>>,
     ) -> (Self, mpsc::Receiver<Query>) {
         let (queries, queue) = mpsc::channel(QUEUE_LEN);
-        (Self { queries, status, service_health }, queue)
+        (Self { queries, status, service_health, proxy: None }, queue)
+    }
+
+    pub(crate) fn with_proxy(self, folder: Folder) -> Self {
+        Self { proxy: Some(folder), ..self }
+    }
+
+    /// Asks the proxy. If no pod needs it, the reply is empty.
+    ///
+    /// # Errors
+    /// If it does not answer within `patience`.
+    pub(crate) async fn ask_proxy<T: DeserializeOwned + Default>(
+        &self,
+        request: Request,
+        patience: Duration,
+    ) -> io::Result<T> {
+        let is_used = self.status.borrow().proxy != ProxyState::Unused;
+        match self.proxy.as_ref().filter(|_| is_used) {
+            Some(folder) => tokio::time::timeout(patience, folder.ask(request)).await?,
+            None => Ok(T::default()),
+        }
     }
 
     pub(crate) fn status(&self) -> SyncStatus {

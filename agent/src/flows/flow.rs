@@ -8,6 +8,7 @@
 //!
 //! Numbers and words are those of Cilium's monitor and of Hubble, so that a message only copies fields.
 
+mod host_names;
 mod resolver;
 mod shared;
 mod socket_owners;
@@ -23,6 +24,7 @@ use landbridge_bpf_maps::{
     SocketTranslation, TracePoint, identity,
 };
 use landbridge_kvstore_schema::{Label, Labels, NumericIdentity};
+use landbridge_proxy::dns::{self, DnsEvent};
 use rustix::time::{ClockId, clock_gettime};
 
 pub(crate) use landbridge_bpf_verdict::packet::protocol::{ICMP, ICMP6, SCTP, TCP, UDP};
@@ -63,6 +65,8 @@ pub(crate) struct Flow {
 pub(crate) enum FlowDetails {
     Packet(PacketDetails),
     Socket(Box<SocketDetails>),
+    /// A query or an answer that the proxy has seen.
+    Dns(Box<DnsEvent>),
 }
 
 #[derive(Clone, Debug, PartialEq, Hash)]
@@ -219,11 +223,38 @@ fn policy_explanation<'a>(event: &Event, names: &'a FlowNames) -> Option<&'a Arc
 }
 
 impl Flow {
-    /// Returns the type of the event.
-    pub(crate) const fn kind(&self) -> EventKind {
+    /// Returns the type of the event. `None` for one of the proxy.
+    pub(crate) const fn kind(&self) -> Option<EventKind> {
         match &self.details {
-            FlowDetails::Packet(packet) => packet.kind,
-            FlowDetails::Socket(_) => EventKind::Socket,
+            FlowDetails::Packet(packet) => Some(packet.kind),
+            FlowDetails::Socket(_) => Some(EventKind::Socket),
+            FlowDetails::Dns(_) => None,
+        }
+    }
+
+    fn of_dns(event: DnsEvent, names: &FlowNames) -> Self {
+        let [client, server] = [event.client, event.server].map(|at| {
+            let identity =
+                names.identities.get(&at.ip()).copied().filter(|identity| *identity != identity::UNKNOWN);
+            Some(FlowEndpoint::new(at.ip(), at.port(), identity.unwrap_or(identity::WORLD), names))
+        });
+        let (source, destination) = if event.answer.is_some() { (server, client) } else { (client, server) };
+        let verdict = match event.verdict {
+            dns::Verdict::Allowed => Verdict::Forwarded,
+            dns::Verdict::Denied => Verdict::Dropped,
+            dns::Verdict::Audited => Verdict::Audit,
+        };
+        let (time, protocol) = (event.time, if event.is_tcp { TCP } else { UDP });
+        let details = FlowDetails::Dns(Box::new(event));
+        Self {
+            time,
+            verdict,
+            direction: Direction::Egress,
+            drop_reason: None,
+            source,
+            destination,
+            protocol,
+            details,
         }
     }
 
@@ -337,6 +368,8 @@ impl Flow {
 
 impl FlowEndpoint {
     fn new(address: IpAddr, port: u16, identity: u32, names: &FlowNames) -> Self {
+        // The number of a selector of toFQDNs means nothing to others.
+        let identity = if identity >= identity::FIRST_NAME { identity::WORLD } else { identity };
         let (name, labels) = (names.addresses.get(&address), names.labels.get(&identity));
         Self { address, port, identity, name: name.cloned(), labels: labels.cloned() }
     }

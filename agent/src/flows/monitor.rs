@@ -157,12 +157,11 @@ impl Monitor {
             self.live.publish(&[], 0);
             return Ok(());
         }
+        let mut lost_in_proxy = 0;
         for _ in 0..MAX_BATCHES {
             let events: Vec<DatapathEvent> =
                 std::iter::from_fn(|| self.events.read()).take(BATCH_LEN).collect();
-            if events.is_empty() {
-                break;
-            }
+            let is_last = events.len() < BATCH_LEN;
             let is_audited =
                 |event: &&DatapathEvent| matches!(event, DatapathEvent::Packet(event) if is_audited(event));
             let audited = events.iter().filter(is_audited).count();
@@ -170,12 +169,27 @@ impl Monitor {
                 self.audited.send_modify(|count| *count += u64::try_from(audited).unwrap_or_default());
             }
             if self.needs_flows() {
-                let flows = self.resolver.resolve(&events).await.into_iter().map(Arc::new).collect();
-                self.publish(flows);
+                // After the events, so that it has the answers that have led to them.
+                let (mut flows, lost) = self.resolver.flows_of_proxy().await;
+                let has_two_sources = !flows.is_empty();
+                lost_in_proxy += lost;
+                if !events.is_empty() {
+                    flows.extend(self.resolver.resolve(&events).await);
+                }
+                if has_two_sources {
+                    flows.sort_by_key(|flow| flow.time);
+                }
+                if !flows.is_empty() {
+                    self.publish(flows.into_iter().map(Arc::new).collect());
+                }
+            }
+            if is_last {
+                break;
             }
         }
         let LostEvents { limited, overflowed } = self.events.lost()?;
-        let lost = (limited + overflowed).saturating_sub(self.lost.limited + self.lost.overflowed);
+        let lost =
+            (limited + overflowed).saturating_sub(self.lost.limited + self.lost.overflowed) + lost_in_proxy;
         self.lost = LostEvents { limited, overflowed };
         if let Some(recorder) = self.recorder.as_ref().filter(|_| lost > 0) {
             recorder.record_lost(lost);

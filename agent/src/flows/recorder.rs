@@ -11,10 +11,12 @@ use landbridge_bpf_maps::EventKind;
 use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::metrics::metrics::counter::Counter;
 use landbridge_daemon::metrics::metrics::family::Family;
+use landbridge_proxy::dns::{DnsEvent, Question};
 use tokio::sync::watch;
 
 use super::hubble::message::{
-    icmp_name, icmp6_name, ip_version, is_reply, packet, protocol_name, tcp_flags, verdict,
+    dns, icmp_name, icmp6_name, ip_version, is_reply, packet, protocol_name, response_code_name, tcp_flags,
+    verdict,
 };
 use super::ring::FlowRing;
 use crate::flows::flow::{Flow, ICMP, ICMP6, TCP, trace_point_name};
@@ -24,6 +26,12 @@ use crate::flows::flow::{Flow, ICMP, ICMP6, TCP, trace_point_name};
 const MAX_PORTS: usize = 1000;
 /// Linux selects the ports of clients from here on (`ip_local_port_range`).
 const FIRST_CLIENT_PORT: u16 = 32_768;
+
+/// Types of DNS records with a time series of their own.
+const DNS_TYPES: [&str; 12] =
+    ["A", "AAAA", "ANY", "CNAME", "HTTPS", "MX", "NS", "PTR", "SOA", "SRV", "SVCB", "TXT"];
+/// Answers with more addresses are counted with this number.
+const MAX_ADDRESSES: usize = 16;
 
 /// Name and value of each label.
 type Labels<const N: usize> = [(&'static str, String); N];
@@ -42,6 +50,9 @@ struct Counters {
     ports: Family<Labels<2>, Counter>,
     icmp: Family<Labels<2>, Counter>,
     lost: Family<Labels<1>, Counter>,
+    dns_queries: Family<Labels<3>, Counter>,
+    dns_responses: Family<Labels<3>, Counter>,
+    dns_types: Family<Labels<2>, Counter>,
 }
 
 impl FlowRecorder {
@@ -70,7 +81,10 @@ impl FlowRecorder {
 
     fn count(&mut self, flow: &Flow) {
         let Counters { flows, drops, tcp_flags: flags, ports, icmp, .. } = &self.counters;
-        let protocol = || protocol_name(flow.protocol).to_owned();
+        let protocol = || if dns(flow).is_some() { "DNS" } else { protocol_name(flow.protocol) }.to_owned();
+        if let Some(event) = dns(flow) {
+            self.counters.count_dns(event);
+        }
         let (kind, sub_type) = type_name(flow);
         let labels = [
             ("protocol", protocol()),
@@ -124,6 +138,36 @@ impl FlowRecorder {
 }
 
 impl Counters {
+    fn count_dns(&self, DnsEvent { question, answer, verdict, .. }: &DnsEvent) {
+        // A pod and its server could create a series for each type and each number of addresses.
+        let name = |number: u16| match Question::type_name(number) {
+            name if DNS_TYPES.contains(&name.as_str()) => name,
+            _ => "other".to_owned(),
+        };
+        let asked = ("qtypes", name(question.record_type));
+        let (family, code, addresses) = match answer {
+            Some(answer) => (
+                &self.dns_responses,
+                response_code_name(answer.code),
+                answer.addresses.len().min(MAX_ADDRESSES),
+            ),
+            None if *verdict == landbridge_proxy::dns::Verdict::Denied => {
+                (&self.dns_queries, "Policy denied", 0)
+            }
+            None => (&self.dns_queries, "", 0),
+        };
+        family
+            .get_or_create(&[
+                ("rcode", code.to_owned()),
+                asked.clone(),
+                ("ips_returned", addresses.to_string()),
+            ])
+            .inc();
+        for found in answer.iter().flat_map(|answer| &answer.record_types) {
+            self.dns_types.get_or_create(&[("type", name(*found)), asked.clone()]).inc();
+        }
+    }
+
     fn register(&self, registry: &mut Registry) {
         registry.register("hubble_flows_processed", "Total number of flows processed", self.flows.clone());
         registry.register("hubble_drop", "Number of drops", self.drops.clone());
@@ -131,6 +175,17 @@ impl Counters {
         let help = "Number of packets by destination port";
         registry.register("hubble_port_distribution", help, self.ports.clone());
         registry.register("hubble_icmp", "Number of ICMP messages", self.icmp.clone());
+        registry.register("hubble_dns_queries", "Number of DNS queries observed", self.dns_queries.clone());
+        registry.register(
+            "hubble_dns_responses",
+            "Number of DNS responses observed",
+            self.dns_responses.clone(),
+        );
+        registry.register(
+            "hubble_dns_response_types",
+            "Number of DNS responses by type of their records",
+            self.dns_types.clone(),
+        );
         registry.register("hubble_lost_events", "Number of lost events", self.lost.clone());
         // A counter that appears with its first loss shows no increase to `rate()`.
         drop(self.lost.get_or_create(&lost_source()));
@@ -144,7 +199,8 @@ fn lost_source() -> Labels<1> {
 
 /// Returns the type and the subtype in Hubble's metrics.
 fn type_name(flow: &Flow) -> (&'static str, &'static str) {
-    match flow.kind() {
+    let Some(kind) = flow.kind() else { return ("L7", "DNS") };
+    match kind {
         EventKind::Drop => ("Drop", ""),
         EventKind::Trace => {
             ("Trace", packet(flow).and_then(|packet| packet.trace_point).map_or("", trace_point_name))

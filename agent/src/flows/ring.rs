@@ -231,10 +231,25 @@ fn minute(time: SystemTime) -> u64 {
 
 fn size(entry: &Entry) -> usize {
     match entry {
-        Entry::Flow(flow) if matches!(flow.details, FlowDetails::Socket(_)) => {
-            FLOW_BYTES + size_of::<SocketDetails>()
-        }
-        Entry::Flow(_) | Entry::Lost(_) => FLOW_BYTES,
+        Entry::Flow(flow) => match &flow.details {
+            FlowDetails::Packet(_) => FLOW_BYTES,
+            FlowDetails::Socket(_) => FLOW_BYTES + size_of::<SocketDetails>(),
+            FlowDetails::Dns(event) => {
+                let records = event.answer.iter().flat_map(|answer| {
+                    answer
+                        .aliases
+                        .iter()
+                        .map(|alias| OVERHEAD + alias.len())
+                        .chain([size_of_val(&answer.addresses[..])])
+                });
+                FLOW_BYTES
+                    + size_of_val(&**event)
+                    + OVERHEAD
+                    + event.question.name.len()
+                    + records.sum::<usize>()
+            }
+        },
+        Entry::Lost(_) => FLOW_BYTES,
     }
 }
 

@@ -32,7 +32,10 @@ pub(crate) fn is_pod(endpoint: &FlowEndpoint) -> bool {
 /// Whether the address is outside of the mesh. A packet from there may have the address of the node that passed it on.
 pub(crate) fn is_outside(endpoint: &FlowEndpoint) -> bool {
     endpoint.identity == identity::WORLD
-        || endpoint.name.as_deref().is_none_or(|name| matches!(name, AddressName::Range(_)))
+        || endpoint
+            .name
+            .as_deref()
+            .is_none_or(|name| matches!(name, AddressName::Range(_) | AddressName::Host(_)))
 }
 
 /// Returns the workload with this address; `cluster` is that of this node.
@@ -44,10 +47,13 @@ pub(crate) fn workload(endpoint: &FlowEndpoint, cluster: &ClusterName) -> Worklo
         kind: kind.into(),
     };
     let world = |name: &str| workload("", "", name, Kind::World);
-    let is_known = |name: &&AddressName| matches!(name, AddressName::Range(_)) || !is_outside(endpoint);
+    let is_known = |name: &&AddressName| {
+        matches!(name, AddressName::Range(_) | AddressName::Host(_)) || !is_outside(endpoint)
+    };
     match endpoint.name.as_deref().filter(is_known) {
         None => world("world"),
         Some(AddressName::Range(range)) => world(&range.to_string()),
+        Some(AddressName::Host(name)) => world(name),
         Some(AddressName::Node(node)) => workload(node.cluster.as_str(), "", node.node.as_str(), Kind::Node),
         Some(AddressName::Service(service)) => {
             workload(cluster.as_str(), service.namespace.as_str(), service.name.as_str(), Kind::Service)

@@ -13,7 +13,7 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, Add
 use rtnetlink::packet_route::link::{
     InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
-use rtnetlink::packet_route::route::RouteMessage;
+use rtnetlink::packet_route::route::{RouteMessage, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{
     AddressMessageBuilder, Error as KernelError, Handle, LinkUnspec, LinkVeth, LinkVxlan,
@@ -154,6 +154,16 @@ impl Netlink {
         let message = mtu.into_iter().fold(message, rtnetlink::LinkMessageBuilder::mtu);
         let outcome = self.handle.link().set(message.build()).execute().await;
         outcome.map_err(failed(format!("set interface {index} up")))
+    }
+
+    pub(crate) async fn set_mac(&self, index: u32, mac: Mac) -> Result<(), NetlinkError> {
+        let outcome = self
+            .handle
+            .link()
+            .set(LinkUnspec::new_with_index(index).address(mac.to_vec()).build())
+            .execute()
+            .await;
+        outcome.map_err(failed(format!("set the MAC address of interface {index}")))
     }
 
     /// Deletes the interface `name`, and the other end of a veth pair with it. Returns whether it existed.
@@ -301,6 +311,32 @@ impl Netlink {
             IpAddr::V6(address) => rule.v6().source_prefix(address, 128).execute().await,
         };
         outcome.map_err(failed(format!("add the rule for packets from {address}")))
+    }
+
+    /// Delivers all packets of a family that arrive at an interface to local sockets, by a routing table for that.
+    pub(crate) async fn accept_all_addresses(
+        &self,
+        (interface, loopback): (&str, u32),
+        is_ipv4: bool,
+        table: u32,
+    ) -> Result<(), NetlinkError> {
+        let rule = self
+            .handle
+            .rule()
+            .add()
+            .input_interface(interface.to_owned())
+            .table_id(table)
+            .action(RuleAction::ToTable);
+        let (added, mut route) = if is_ipv4 {
+            let route = RouteMessageBuilder::<Ipv4Addr>::new().scope(RouteScope::Host);
+            (rule.v4().execute().await, route.output_interface(loopback).table_id(table).build())
+        } else {
+            let route = RouteMessageBuilder::<Ipv6Addr>::new();
+            (rule.v6().execute().await, route.output_interface(loopback).table_id(table).build())
+        };
+        added.map_err(failed(format!("add the rule for packets from interface {interface}")))?;
+        route.header.kind = RouteType::Local;
+        self.add_route(route, "local default").await
     }
 
     /// Removes a route, if it exists.

@@ -14,7 +14,7 @@ const FOLDER: &str = "/proc/sys/net/ipv4";
 #[error("cannot set {} to {value}: check that /proc/sys is writable", path.display())]
 pub(crate) struct SysctlError {
     path: PathBuf,
-    value: u8,
+    value: String,
     source: io::Error,
 }
 
@@ -92,6 +92,18 @@ pub(crate) fn answer_for_proxy_neighbours(interface: &str) -> Result<(), SysctlE
     Ok(())
 }
 
+/// Sets up the network namespace of the proxy, which sends from `first_port` and higher ones.
+pub(crate) fn prepare_for_proxy(first_port: u16) -> Result<(), SysctlError> {
+    write(&setting("ip_unprivileged_port_start"), "0")?;
+    write(&setting("ip_local_port_range"), &format!("{first_port} {}", u16::MAX))?;
+    // A connection gets the mark of its SYN.
+    write(&setting("tcp_fwmark_accept"), "1")?;
+    // New namespaces inherit it. The check would fail on an interface without addresses.
+    ["all", landbridge_proxy::control::INTERFACE]
+        .into_iter()
+        .try_for_each(|interface| write(&reverse_path(interface), "0"))
+}
+
 fn setting6(interface: &str, name: &str) -> PathBuf {
     Path::new("/proc/sys/net/ipv6/conf").join(interface).join(name)
 }
@@ -113,7 +125,13 @@ fn set(path: &Path, value: u8, is_accepted: impl FnOnce(u8) -> bool) -> Result<(
     if read(path, value)?.is_some_and(is_accepted) {
         return Ok(());
     }
-    let write = || fs::write(path, value.to_string());
+    write(path, &value.to_string())?;
+    info!(parameter = %path.display(), value, "kernel parameter set");
+    Ok(())
+}
+
+fn write(path: &Path, value: &str) -> Result<(), SysctlError> {
+    let write = || fs::write(path, value);
     let written = match write() {
         // In a container, the runtime mounts it read-only. The agent may change that for itself.
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
@@ -121,9 +139,7 @@ fn set(path: &Path, value: u8, is_accepted: impl FnOnce(u8) -> bool) -> Result<(
         }
         written => written,
     };
-    written.map_err(failed(path, value))?;
-    info!(parameter = %path.display(), value, "kernel parameter set");
-    Ok(())
+    written.map_err(failed(path, value))
 }
 
 /// Makes `/proc/sys` writable in the mount namespace of this process.
@@ -137,9 +153,8 @@ fn read(path: &Path, value: u8) -> Result<Option<u8>, SysctlError> {
     Ok(fs::read_to_string(path).map_err(failed(path, value))?.trim().parse().ok())
 }
 
-fn failed(path: &Path, value: u8) -> impl FnOnce(io::Error) -> SysctlError {
-    let path = path.to_owned();
-    move |source| SysctlError { path, value, source }
+fn failed(path: &Path, value: impl std::fmt::Display) -> impl FnOnce(io::Error) -> SysctlError {
+    move |source| SysctlError { path: path.to_owned(), value: value.to_string(), source }
 }
 
 #[cfg(test)]

@@ -235,7 +235,7 @@ impl Run {
             names.unwrap_or_default().addresses.into_iter().filter_map(|(address, name)| match name {
                 AddressName::Pod { cluster, .. } => Some((address, cluster.to_string())),
                 AddressName::Node(node) => Some((address, node.cluster.to_string())),
-                AddressName::Service(_) | AddressName::Range(_) => None,
+                AddressName::Service(_) | AddressName::Range(_) | AddressName::Host(_) => None,
             });
         self.clusters.extend(clusters);
     }

@@ -6,6 +6,7 @@ use landbridge_agent_mesh::NodeRef;
 use landbridge_api::maps::maps_server::Maps;
 use landbridge_api::maps::{ListRequest, ListResponse, Map};
 use landbridge_kvstore_schema::{IpPrefix, NamespacedName};
+use landbridge_proxy::control;
 use tonic::{Request, Response, Status};
 
 use super::trace::{check_node, unavailable};
@@ -24,7 +25,13 @@ impl Maps for MapService {
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let request = request.into_inner();
         check_node(&self.node, &request.node)?;
-        let entries = self.view.map_entries(query(&request)?).await.map_err(|error| unavailable(&error))?;
+        let mut query = query(&request)?;
+        if query.map == Map::Names {
+            let learned = self.view.ask_proxy(control::Request::Names, control::TIMEOUT).await;
+            query.learned = learned
+                .map_err(|error| Status::unavailable(format!("the node's proxy does not answer: {error}")))?;
+        }
+        let entries = self.view.map_entries(query).await.map_err(|error| unavailable(&error))?;
         Ok(Response::new(ListResponse { node: self.node.node.to_string(), ..entries }))
     }
 }
@@ -43,7 +50,7 @@ fn query(request: &ListRequest) -> Result<MapQuery, Status> {
         _ => return Err(Status::invalid_argument("use either a pod or something else to select entries")),
     };
     let limit = if *limit == 0 { DEFAULT_LIMIT } else { (*limit).min(MAX_LIMIT) };
-    Ok(MapQuery { map, about, limit: limit as usize })
+    Ok(MapQuery { map, about, limit: limit as usize, learned: Vec::new() })
 }
 
 fn parse(about: &str) -> Result<About, Status> {

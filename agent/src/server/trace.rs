@@ -13,7 +13,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use landbridge_agent_mesh::{FirstPacket, NodeRef, Sender};
+use landbridge_agent_mesh::{Destination, FirstPacket, NodeRef, Question, Sender};
+use landbridge_api::maps::Map;
 use landbridge_api::trace::trace_server::Trace;
 use landbridge_api::trace::{
     ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, FindRequest, FindResponse, Obstacle, Step,
@@ -22,11 +23,12 @@ use landbridge_bpf_maps::BackendKey;
 use landbridge_bpf_verdict::packet::protocol::TCP;
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{EjectionCause, NamespacedName};
+use landbridge_proxy::control;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
-use crate::datapath::view::{NodeView, QueryError, Reception};
+use crate::datapath::view::{About, MapQuery, NodeView, QueryError, Reception};
 use crate::flows::recent_drops::recent_drops;
 use crate::flows::ring::FlowRing;
 use crate::services::sockets::{Listening, listening};
@@ -37,12 +39,40 @@ pub(super) struct TraceService {
     pub(super) flows: watch::Receiver<FlowRing>,
 }
 
+impl TraceService {
+    /// Returns a name or an address with what the sender has learned about it from DNS.
+    async fn as_learned(&self, question: &Question) -> Option<Destination> {
+        let (Sender::Pod(pod), Destination::Host(..) | Destination::Address(_)) =
+            (&question.sender, &question.destination)
+        else {
+            return None;
+        };
+        let learned: Vec<_> = self.view.ask_proxy(control::Request::Names, control::TIMEOUT).await.ok()?;
+        let query =
+            MapQuery { map: Map::Names, about: Some(About::Pod(pod.clone())), limit: usize::MAX, learned };
+        self.view.map_entries(query).await.ok()?.names.into_iter().find_map(|entry| {
+            let address = entry.address.parse().ok().filter(|_| entry.expires_seconds > 0)?;
+            let name = match &question.destination {
+                Destination::Host(name, _) => entry.names.iter().find(|known| *known == name),
+                Destination::Address(wanted) if *wanted == address && !entry.selectors.is_empty() => {
+                    entry.names.first()
+                }
+                _ => None,
+            };
+            Some(Destination::Host(name?.clone(), address))
+        })
+    }
+}
+
 #[tonic::async_trait]
 impl Trace for TraceService {
     async fn depart(&self, request: Request<DepartRequest>) -> Result<Response<DepartResponse>, Status> {
         let request = request.into_inner();
         check_node(&self.node, &request.node)?;
-        let question = wire::question(request, &self.node.cluster)?;
+        let mut question = wire::question(request, &self.node.cluster)?;
+        if let Some(learned) = self.as_learned(&question).await {
+            question.destination = learned;
+        }
         let (is_from_node, health) = (question.sender == Sender::Node, self.view.service_health());
         let departure = self.view.depart(question).await.map_err(|error| unavailable(&error))?;
         let mut response = wire::departure(&departure, &self.node.node);

@@ -231,6 +231,7 @@ impl ReportSources {
             drained_connections: self.drained_connections.borrow().clone(),
             aborted_connections: *self.aborted_connections.borrow(),
             faults: Vec::new(),
+            proxy: status.proxy,
             policy_audit_mode: self.audited.is_some(),
             audited: self.audited.as_ref().map_or(0, |audited| *audited.borrow()),
             certificate_request: self

@@ -114,14 +114,19 @@ fn the_flags_select_flows(agent: &Agent) {
     };
     assert!(!found.is_empty() && found.iter().all(is_selected), "{found:?}");
     assert!(!flows(agent, &["--node-label", "!gpu"]).is_empty());
-    for flags in [["--interface", "lo"], ["--workload", "a1p"], ["--node-label", "gpu"]] {
+    for flags in [
+        ["--interface", "lo"],
+        ["--workload", "a1p"],
+        ["--node-label", "gpu"],
+        ["--to-fqdn", "example.com"],
+        ["--protocol", "dns"],
+    ] {
         assert!(flows(agent, &flags).is_empty(), "{flags:?}");
     }
 
     for (flags, expected) in [
         (&["--http-status", "500"][..], "no HTTP status"),
-        (&["--cel-expression", "_flow.l7.http.code == 500"], "Flow has no field l7"),
-        (&["--to-fqdn", "example.com"], "no DNS names"),
+        (&["--cel-expression", "_flow.l7.http.code == 500"], "Layer7 has no field http"),
         (&["--snat-ip", "10.0.0.1"], "no translated source address"),
         (&["--type", "trace:from-endpoint"], "no traces of arriving packets"),
     ] {

@@ -379,6 +379,7 @@ impl Agent {
         let files = |folder: PathBuf| folder.read_dir().unwrap().map(|entry| entry.unwrap().path());
         let versions = files(self.node.bpf_folder().unwrap());
         let folders = versions.flat_map(|version| files(version.join("endpoints")));
+        let folders = folders.filter(|folder| !folder.to_string_lossy().contains("/lb_proxy@"));
         let mut pins: Vec<_> = folders.flat_map(files).collect();
         pins.sort();
         pins
@@ -389,7 +390,7 @@ impl Agent {
         let links = self.node.run("ip", ["-json", "link", "show", "type", "veth"]).unwrap();
         let links: Vec<Value> = serde_json::from_slice(&links.stdout).unwrap();
         let names = links.iter().map(|link| link["ifname"].as_str().unwrap().to_owned());
-        names.filter(|name| name != "eth0").collect()
+        names.filter(|name| name != "eth0" && name != "lb_proxy").collect()
     }
 
     /// Returns the agent's routes.

@@ -280,7 +280,7 @@ mod tests {
     fn an_error_names_the_flag_and_its_value() {
         for (args, expected) in [
             (&["--verdict", "maybe"][..], "--verdict: invalid value \"maybe\", use FORWARDED"),
-            (&["--type", "l7"], "--type: invalid value \"l7\", use drop"),
+            (&["--type", "capture"], "--type: invalid value \"capture\", use drop"),
             (&["-n", "bank", "--pod", "shop/db"], "shop/db is not in the namespace bank"),
             (&["--tcp-flags", "SYN,X"], "use SYN, ACK"),
             (&["--port", "1", "--not"], "--not: add a filter after it"),

@@ -62,13 +62,13 @@ impl FlowText {
         let source = endpoint(
             flow.source.as_ref(),
             flow.source_service.as_ref(),
-            ip.map_or("", |ip| ip.source.as_str()),
+            flow.source_names.first().or(ip.map(|ip| &ip.source)).map_or("", String::as_str),
             source_port,
         );
         let destination = endpoint(
             flow.destination.as_ref(),
             flow.destination_service.as_ref(),
-            ip.map_or("", |ip| ip.destination.as_str()),
+            flow.destination_names.first().or(ip.map(|ip| &ip.destination)).map_or("", String::as_str),
             destination_port,
         );
         let is_reply = flow.is_reply == Some(true);
@@ -114,7 +114,7 @@ fn ports(flow: &Flow) -> (u32, u32) {
     }
 }
 
-/// Formats an end as `cluster/namespace/pod:port (identity)`. Without a pod, it is a service or an IP address.
+/// Formats an end as `cluster/namespace/pod:port (identity)`. Without a pod, it is a service, a DNS name or an IP address.
 fn endpoint(endpoint: Option<&Endpoint>, service: Option<&Service>, ip: &str, port: u32) -> String {
     let service = service.map(|service| format!("{}/{}", service.namespace, service.name));
     let (name, called) = match endpoint.filter(|endpoint| !endpoint.pod_name.is_empty()) {
@@ -154,6 +154,8 @@ fn event(flow: &Flow) -> String {
             let point = usize::try_from(flow.sock_xlate_point).ok().and_then(|point| names.get(point));
             (*point.unwrap_or(&"unknown")).to_owned()
         }
+        129 if flow.is_reply == Some(true) => "dns-response proxy".to_owned(),
+        129 => "dns-request proxy".to_owned(),
         other => format!("event {other}"),
     }
 }

@@ -129,6 +129,7 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         reporting: is_reporting,
         endpoints: report.endpoints,
         aborted_connections: report.aborted_connections,
+        proxy: report.proxy.name().to_owned(),
         applied_revision: report.applied_revision,
         paths,
         omitted_paths,

@@ -15,8 +15,8 @@ use serde_json::Value;
 use self::Found::{Always, InManifests, InNewerApi, WithCrd};
 use self::Scope::{Cluster, Namespaced};
 use super::{
-    EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId, ObjectMap, Pod, PolicyName,
-    Service, ServiceCidr, ServicePolicy, Warnings,
+    CidrGroup, EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId, ObjectMap, Pod,
+    PolicyName, Service, ServiceCidr, ServicePolicy, Warnings,
 };
 
 /// Generates [`Kind`], [`Object`] and [`Objects`] from the table.
@@ -173,6 +173,9 @@ kinds! {
         CiliumClusterwideNetworkPolicy: "cilium.io/v2", "CiliumClusterwideNetworkPolicy",
             "ciliumclusterwidenetworkpolicies", Cluster, WithCrd,
             untyped |policy, warnings| NamedPolicy::from_cilium(policy, true, warnings);
+    }
+    cidr_groups: ObjectName => CidrGroup(CidrGroup) {
+        CiliumCidrGroup: "cilium.io/v2", "CiliumCIDRGroup", "ciliumcidrgroups", Cluster, WithCrd, untyped CidrGroup::from_kubernetes;
     }
     service_policies: NamespacedName => ServicePolicy(ServicePolicy) {
         GlobalServicePolicy: "landbridge.io/v1alpha1", "GlobalServicePolicy", "globalservicepolicies", Namespaced, WithCrd,

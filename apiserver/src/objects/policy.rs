@@ -9,6 +9,7 @@ use std::fmt;
 
 use landbridge_kvstore_schema::{ObjectName, Policy};
 
+pub(super) use self::part::parse;
 use super::Kind;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -438,6 +438,8 @@ impl Publication {
                 for (record, mut rule) in
                     policy.flat_map(|policy| policy_records(policy, &self.facts.origin.keyspace.cluster))
                 {
+                    let problems = super::references::resolve(&mut rule, &self.objects);
+                    records.problems.extend(problems.iter().map(|problem| format!("{name} {problem}")));
                     if rule.encode().len() > MAX_RECORD_BYTES {
                         let closed = |rules: Option<Vec<_>>| rules.map(|_| Vec::new());
                         let (ingress, egress) = (closed(rule.ingress), closed(rule.egress));

@@ -12,6 +12,7 @@
 
 mod availability;
 mod connection;
+mod crds;
 mod event_reporter;
 mod kinds;
 mod observed_objects;
@@ -52,6 +53,7 @@ impl Source {
         let (problems, problems_receiver) = watch::channel(Problems::default());
         let watcher = KubernetesWatcher {
             observed: ObservedObjects::new(),
+            of_crds: Vec::new(),
             objects,
             problems,
             events: EventReporter::start(client.clone(), stop.clone()),
@@ -68,6 +70,7 @@ impl Source {
 /// State of the task.
 struct KubernetesWatcher {
     observed: ObservedObjects,
+    of_crds: Vec<super::Problem>,
     objects: watch::Sender<Option<Arc<Objects>>>,
     problems: watch::Sender<Problems>,
     events: EventReporter,
@@ -76,12 +79,14 @@ struct KubernetesWatcher {
 impl KubernetesWatcher {
     async fn run(mut self, client: Client, mut prune: watch::Receiver<u64>) {
         let mut events = kinds::watch_all(&client);
+        let mut crds = Box::pin(crds::watch_crds(client));
         let mut expiry = interval(EXPIRY_INTERVAL);
         expiry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut next_version, mut is_waiting) = (Instant::now(), false);
         loop {
             tokio::select! {
                 Some(event) = events.next() => self.observe(event),
+                Some(problems) = crds.next() => self.of_crds = problems,
                 Ok(()) = prune.changed() => self.observed.prune(Instant::now()),
                 _ = expiry.tick() => self.observed.expire(Instant::now()),
                 () = sleep_until(next_version.into()), if is_waiting => {}
@@ -102,7 +107,7 @@ impl KubernetesWatcher {
 
     fn publish(&self) {
         self.problems.send_if_modified(|known| {
-            let problems = self.observed.problems();
+            let problems = [&self.observed.problems()[..], &self.of_crds].concat();
             let is_new = **known != *problems;
             if is_new {
                 let earlier: HashSet<_> = known.iter().collect();

@@ -159,7 +159,10 @@ impl DeclaredObject<'_> {
         if group(version) != group(api_version) {
             return Ok(None); // a kind of another project with the same name
         }
-        if version != api_version {
+        // Cilium has changed only the name of the version.
+        if version != api_version
+            && (known, api_version.as_str()) != (Kind::CiliumCidrGroup, "cilium.io/v2alpha1")
+        {
             let message = format!("unsupported version {api_version} of {kind}, use {version}");
             return Err(ManifestError { position: None, message });
         }

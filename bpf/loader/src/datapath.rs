@@ -20,6 +20,7 @@ use crate::map_sizes::MapSizes;
 use crate::map_specs::{self, SOCKET_SERVICE};
 use crate::map_usage::{MapUsage, ticks_per_second};
 use crate::object::Build;
+use crate::proxy_maps::ProxyMaps;
 use crate::sockets::{ConnectedSockets, SocketMap, namespace_cookie};
 use crate::tail_calls;
 use crate::upgrade::{self, MAPS};
@@ -73,6 +74,7 @@ pub struct Datapath {
     sockets: Option<ConnectedSockets>,
     usage: Option<MapUsage>,
     backend_health: Option<BackendHealth>,
+    proxy_maps: Option<ProxyMaps>,
     kernel: Kernel,
     attachment: Attachment,
     options: DatapathOptions,
@@ -198,6 +200,7 @@ impl Datapath {
         let usage = MapUsage::take(&mut object, &config, &options.sizes)?;
         let socket_map = usage.sockets.clone();
         let backend_health = Some(BackendHealth::take(&mut object, &reserved)?);
+        let proxy_maps = Some(ProxyMaps::take(&mut object)?);
         let maps = DatapathMaps::take(&mut object, &reserved)?
             .ok_or_else(|| DatapathError::DamagedServices(options.pins.clone()))?;
         let events = Some(Events::take(&mut object)?);
@@ -211,6 +214,7 @@ impl Datapath {
             sockets,
             usage: Some(usage),
             backend_health,
+            proxy_maps,
             kernel,
             attachment,
             options,
@@ -470,6 +474,11 @@ impl Datapath {
     /// Takes the maps about the health of backends, which another task may own. `None` after the first call.
     pub fn take_backend_health(&mut self) -> Option<BackendHealth> {
         self.backend_health.take()
+    }
+
+    /// Takes the maps that the proxy writes. `None` after the first call.
+    pub fn take_proxy_maps(&mut self) -> Option<ProxyMaps> {
+        self.proxy_maps.take()
     }
 
     /// Number of instructions that the verifier processed for each program. Its limit is a million.

@@ -60,6 +60,7 @@ mod object;
 mod pinned_ipcache;
 #[cfg(feature = "trial")]
 mod pinned_memory;
+mod proxy_maps;
 mod range_allocator;
 mod services;
 mod sockets;
@@ -91,6 +92,7 @@ pub use object::Build;
 pub use pinned_ipcache::PinnedIpcache;
 #[cfg(feature = "trial")]
 pub use pinned_memory::pinned_memory;
+pub use proxy_maps::ProxyMaps;
 pub use services::Services;
 pub use sockets::{ConnectedSockets, ConnectionEnds, namespace_cookie};
 #[cfg(feature = "trial")]

@@ -26,9 +26,9 @@ use landbridge_bpf_maps::{
     ConnectionGroup, Endpoint, EventBudget, EventControl, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget,
     FragmentKey, FragmentPorts, GENERATION_LEN, HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS,
     Handshake, HandshakeKey, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN,
-    METRICS_LEN, MasqueradeEntry, MasqueradeKey, NodeEntry, Owner, PolicyEntry, PolicyKey, ServiceEntry,
-    ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TrafficCount,
-    UNWRITTEN_LEN, UdpPeerKey,
+    METRICS_LEN, MasqueradeEntry, MasqueradeKey, NAMED_ADDRESSES_LEN, NameEntry, NameKey, NodeEntry, Owner,
+    PROXY_BUDGETS_LEN, PolicyEntry, PolicyKey, Proxy, ProxyBudget, ServiceEntry, ServiceFlow, ServiceFlowKey,
+    ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -74,6 +74,9 @@ const NEW_HANDSHAKE: &str = "NEW_HANDSHAKE";
 const CALLS: &str = "CALLS";
 pub(crate) const CONNECT_STATS: &str = "CONNECT_STATS";
 pub(crate) const ALLOWANCES: &str = "ALLOWANCES";
+pub(crate) const PROXY: &str = "PROXY";
+const PROXY_BUDGETS: &str = "PROXY_BUDGETS";
+pub(crate) const NAMED_ADDRESSES: &str = "NAMED_ADDRESSES";
 
 /// Type, sizes and capacity of a map.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -132,7 +135,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 40] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 43] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (IPCACHE, MapSpec::new::<u32, IpcacheLine>(Array, sizes.ipcache_lines())),
@@ -169,6 +172,9 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 40] {
         (CALLS, MapSpec::new::<u32, Call>(Array, CALLS_LEN)),
         (CONNECT_STATS, MapSpec::new::<BackendKey, ConnectStats>(Hash, BACKEND_KEYS_LEN)),
         (ALLOWANCES, MapSpec::new::<BackendKey, Allowance>(Hash, BACKEND_KEYS_LEN)),
+        (PROXY, MapSpec::new::<u32, Proxy>(Array, 1)),
+        (PROXY_BUDGETS, MapSpec::new::<u32, ProxyBudget>(Array, PROXY_BUDGETS_LEN)),
+        (NAMED_ADDRESSES, MapSpec::new::<NameKey, NameEntry>(Hash, NAMED_ADDRESSES_LEN)),
         (STEPS, MapSpec::new::<u32, u32>(ProgramArray, STEPS_LEN)),
         (METRICS, MapSpec::new::<u32, TrafficCount>(PerCpuArray, METRICS_LEN)),
         (UNWRITTEN, MapSpec::new::<u32, u64>(PerCpuArray, UNWRITTEN_LEN)),
@@ -180,11 +186,13 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 40] {
     ]
 }
 
-/// Maps that an upgrade keeps, because the programs write them. The agent fills all others again.
+/// Maps that an upgrade keeps, because the programs or the proxy write them. The agent fills all others again.
 ///
 /// With each map comes the first [`SCHEMA`](landbridge_bpf_maps::SCHEMA) in which its entries have their
 /// present meaning.
-const KEPT_ON_UPGRADE: [(&str, u32); 11] = [
+const KEPT_ON_UPGRADE: [(&str, u32); 13] = [
+    (PROXY, 13),
+    (NAMED_ADDRESSES, 13),
     (CONNECTION_STATES, 9),
     (CONNECTIONS, 9),
     (MASQUERADE, 3),

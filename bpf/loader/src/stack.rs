@@ -134,7 +134,7 @@ fn every_call_chain_fits_into_the_stack() {
     );
 
     // The analysis follows calls from a program to a function, and between functions.
-    let known = ["pod_slow", "check_endpoint_global", "decide_global"];
+    let known = ["pod_slow", "check_endpoint_global", "matching_global"];
     let known = chains.iter().find(|chain| chain.iter().map(|function| &function.name).eq(known)).unwrap();
     assert!(
         known[0].frame_bytes as usize >= size_of::<landbridge_bpf_verdict::Flow>(),

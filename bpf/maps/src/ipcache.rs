@@ -31,6 +31,8 @@ pub mod identity {
     /// With the ID of a cluster added, it stands in rules for its pods whose identity is not
     /// [known](crate::PolicyKey::known).
     pub const FIRST_UNKNOWN_POD: u32 = 3 << 24;
+    /// The first number of a `toFQDNs` selector, see [`NameEntry`](crate::NameEntry). The lower bits are a hash of the selector.
+    pub const FIRST_NAME: u32 = 1 << 31;
 }
 
 /// Index in the `NODES` array; 0 stands for no node.

@@ -14,7 +14,9 @@
 //!    ├─► ENDPOINTS                    pod of this node
 //!    ├─► IPCACHE, CIDRS               security identity and node of an address
 //!    ├─► POLICY, CONNECTIONS          allowed by a policy, or part of an allowed connection
-//!    │     └─► IP_BLOCKS, ROUTERS     CIDR of a policy around an address
+//!    │     ├─► IP_BLOCKS, ROUTERS     CIDR of a policy around an address
+//!    │     ├─► NAMED_ADDRESSES        DNS names of a policy that have an address
+//!    │     └─► PROXY, PROXY_BUDGETS   the way to the proxy, for rules of layer 7
 //!    ├─► MASQUERADE                   address and port of the node for traffic that leaves the cluster
 //!    └─► NODES                        tunnel endpoint of another node
 //!
@@ -50,6 +52,7 @@ mod metrics;
 mod node_config;
 mod owner;
 mod policy;
+mod proxy;
 mod reason;
 mod service;
 mod service_flow;
@@ -83,6 +86,7 @@ pub use owner::Owner;
 pub use policy::{
     BlockEntry, BlockKey, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
 };
+pub use proxy::{NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, Proxy, ProxyBudget};
 pub use reason::Reason;
 pub use service::{
     AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, CONNECTED_LEN, ConnectedSocket, MAGLEV_LEN,
@@ -96,7 +100,7 @@ pub use step::Step;
 ///
 /// Increase it when the size, the layout or the meaning of a type changes. A new name of a field needs no new
 /// version: neither the kernel nor the loader compares names.
-pub const SCHEMA: u32 = 12;
+pub const SCHEMA: u32 = 13;
 
 /// Asserts the size of each type and implements `aya::Pod` for it.
 macro_rules! map_element {
@@ -146,11 +150,15 @@ map_element! {
     CachedFlow => 96,
     MasqueradeEntry => 20,
     MasqueradeKey => 40,
+    NameEntry => 32,
+    NameKey => 20,
     NodeConfig => 248,
     NodeEntry => 24,
     Owner => 48,
     PolicyEntry => 4,
     PolicyKey => 16,
+    Proxy => 8,
+    ProxyBudget => 8,
     ServiceEntry => 36,
     ServiceFlow => 24,
     ServiceFlowKey => 40,

@@ -129,6 +129,10 @@ impl KeyForms {
     pub const BLOCKS: Self = Self(1 << 15);
     /// Likewise for keys with [`identity::FIRST_UNKNOWN_POD`].
     pub const UNKNOWN_PODS: Self = Self(1 << 14);
+    /// Likewise for keys with [`identity::FIRST_NAME`].
+    pub const NAMES: Self = Self(1 << 13);
+    /// Stands for entries with [`PolicyEntry::PROXY`].
+    pub const PROXY: Self = Self(1 << 12);
     /// Number of forms for each [`PeerKind`].
     const PER_PEER: u8 = 3;
 
@@ -144,6 +148,7 @@ impl KeyForms {
         };
         match key.peer {
             _ if key.kind != PeerKind::Identity as u8 => form,
+            identity::FIRST_NAME.. => Self(form.0 | Self::NAMES.0),
             identity::FIRST_UNKNOWN_POD.. => Self(form.0 | Self::UNKNOWN_PODS.0),
             identity::FIRST_BLOCK.. => Self(form.0 | Self::BLOCKS.0),
             _ => form,
@@ -198,8 +203,22 @@ pub enum PolicyVerdict {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyEntry {
-    /// A [`PolicyVerdict`].
+    /// A [`PolicyVerdict`], or [`PolicyEntry::PROXY`] with further bits. The bits of all matching rules are combined.
     pub verdict: u8,
     /// 0; for later use.
     pub reserved: [u8; 3],
+}
+
+impl PolicyEntry {
+    /// The packets go through the proxy, which gets the other bits as their mark. With [`PolicyVerdict::Allow`] it allows
+    /// everything, and the packets also pass without it.
+    pub const PROXY: u8 = 4;
+    /// How many different lists of rules for layer 7 a rule set can have for one port.
+    pub const GROUPS: usize = 5;
+
+    /// The bit that tells the proxy to allow what a list of rules allows; 0 if there is no such bit.
+    #[must_use]
+    pub const fn group(number: usize) -> u8 {
+        if number < Self::GROUPS { 8 << number } else { 0 }
+    }
 }

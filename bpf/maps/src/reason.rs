@@ -88,6 +88,10 @@ reasons! {
     POLICY_DENIED_BY_DENYLIST = 181, "Policy denied by denylist";
     /// The time to live or hop limit has run out.
     TTL_EXCEEDED = 196, "TTL exceeded";
+    /// A pod sends more DNS queries than its share of the proxy.
+    RATE_LIMITED = 198, "Rate limit of the proxy exceeded";
+    /// Rules for layer 7 apply to the packet, and nothing can evaluate them.
+    NO_PROXY = 252, "Proxy of the node does not run";
     /// All backends of the service have as many connections as `landbridge.io/max-connections` allows.
     CONNECTION_LIMIT = 253, "Connection limit of all backends reached";
     /// A refusal or a late answer of a backend. The client does not get it, because its connection goes to another backend.

@@ -38,11 +38,15 @@ pub enum Step {
     ExternalReply = 13,
     /// A copy of a first fragment: turns it into a fragment that has waited for it.
     HeldFragment = 14,
+    /// A request of a pod, or the reply of its server, after the policies: hands it to the proxy.
+    ToProxy = 15,
+    /// From the proxy: delivers a reply to its pod, or sends a request on as one of the pod.
+    FromProxy = 16,
 }
 
 impl Step {
     /// All programs, ordered by index.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 17] = [
         Self::PodDnat,
         Self::PodToBackend,
         Self::PodReply,
@@ -58,6 +62,8 @@ impl Step {
         Self::ExternalSnat,
         Self::ExternalReply,
         Self::HeldFragment,
+        Self::ToProxy,
+        Self::FromProxy,
     ];
 
     /// Name of the program in the object file.
@@ -79,6 +85,8 @@ impl Step {
             Self::ExternalSnat => "external_snat",
             Self::ExternalReply => "external_reply",
             Self::HeldFragment => "held_fragment",
+            Self::ToProxy => "to_proxy",
+            Self::FromProxy => "from_proxy",
         }
     }
 }

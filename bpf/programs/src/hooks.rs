@@ -6,6 +6,7 @@ pub mod faults;
 pub mod overlay;
 pub mod pod;
 pub mod pod_services;
+pub mod proxy;
 pub mod sockets;
 pub mod tcp;
 #[cfg(feature = "trial")]

@@ -6,5 +6,6 @@ pub mod handshakes;
 pub mod masquerade;
 pub mod metrics;
 pub mod owners;
+pub mod proxy;
 pub mod service_flows;
 pub mod tables;

@@ -98,6 +98,15 @@ impl ConntrackStatus {
     pub const TRANSLATED: Self = Self(8);
     /// Policy denies the packet, but the endpoint is in [audit mode](landbridge_bpf_maps::Endpoint::AUDIT).
     pub const AUDITED: Self = Self(16);
+    /// The packet is a reply to the proxy, which has used the address of the pod.
+    pub const PROXIED: Self = Self(32);
+
+    /// Whether a packet to a pod needs more than its delivery.
+    #[inline(always)]
+    #[must_use]
+    pub const fn needs_reply_step(self) -> bool {
+        self.0 & (Self::TRANSLATED.0 | Self::PROXIED.0) != 0
+    }
 
     /// Returns [`ConntrackStatus::TRANSLATED`] if the connection's flags say so.
     ///
@@ -144,7 +153,8 @@ pub(crate) fn closed_flags(flow: &Flow, half: u32) -> u32 {
 
 /// Whether a packet opens a TCP connection (SYN without ACK).
 #[inline(always)]
-pub(crate) fn is_syn(flow: &Flow) -> bool {
+#[must_use]
+pub fn is_syn(flow: &Flow) -> bool {
     flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN
 }
 

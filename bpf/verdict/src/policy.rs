@@ -10,7 +10,7 @@
 //! might be the denied ones.
 
 use landbridge_bpf_maps::{
-    BlockEntry, Direction, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict, identity,
+    BlockEntry, Direction, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
 };
 
 use crate::identity::{Ipcache, cluster_of, is_allocated};
@@ -128,7 +128,18 @@ pub fn decide<R: Rules + ?Sized>(
     question: &mut PolicyQuery,
     block: impl FnOnce(PolicySet) -> BlockEntry,
 ) -> Decision {
-    let peer = question.peer.min(identity::FIRST_LOCAL);
+    Decision::of(matching(rules, question, block))
+}
+
+/// Returns the combined [`PolicyEntry::verdict`] of all rules that match. See [`decide`].
+#[inline(always)]
+pub fn matching<R: Rules + ?Sized>(
+    rules: &R,
+    question: &mut PolicyQuery,
+    block: impl FnOnce(PolicySet) -> BlockEntry,
+) -> u8 {
+    let is_name = question.peer >= identity::FIRST_NAME;
+    let peer = if is_name { question.peer } else { question.peer.min(identity::FIRST_LOCAL) };
     question.peer = peer;
     let mut seen = all_verdicts(rules, question);
     if !question.unused_forms.has(KeyForms::UNKNOWN_PODS)
@@ -143,11 +154,22 @@ pub fn decide<R: Rules + ?Sized>(
         question.peer = if peer == identity::FIRST_LOCAL { outside } else { mesh };
         seen |= all_verdicts(rules, question);
     }
-    // A verdict that this version does not know denies.
-    match seen {
-        0 => Decision::NoMatch,
-        ALLOW => Decision::Allow,
-        _ => Decision::Deny,
+    seen
+}
+
+impl Decision {
+    /// The decision for the result of [`matching`]. A verdict that this version does not know denies.
+    #[inline(always)]
+    #[must_use]
+    pub const fn of(verdicts: u8) -> Self {
+        match verdicts {
+            0 => Self::NoMatch,
+            ALLOW => Self::Allow,
+            _ if verdicts & (PolicyEntry::PROXY | PolicyVerdict::Deny as u8) == PolicyEntry::PROXY => {
+                Self::Allow
+            }
+            _ => Self::Deny,
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use anyhow::bail;
 use clap::{Args, Subcommand};
 use landbridge_api::maps::maps_client::MapsClient;
 use landbridge_api::maps::{
-    Address, Backend, Connection, ListRequest, ListResponse, Map, PodPolicy, Rule, Service,
+    Address, Backend, Connection, ListRequest, ListResponse, Map, NamedAddress, PodPolicy, Rule, Service,
 };
 use landbridge_output::{Format, Listing, Tone, eprintln, escaped, print_paged};
 use serde_json::json;
@@ -40,7 +40,10 @@ Examples:
   clusterctl bpf ipcache list a/a1 10.2.1.7
 
   # Connections of a pod
-  clusterctl bpf connections list a/shop/web-1";
+  clusterctl bpf connections list a/shop/web-1
+
+  # The addresses that a pod has learned from DNS, and may connect to
+  clusterctl bpf names list a/shop/web-1";
 
 #[derive(Debug, Subcommand)]
 enum MapCommand {
@@ -56,6 +59,9 @@ enum MapCommand {
     /// Connections that policies have allowed
     #[command(subcommand)]
     Connections(Action),
+    /// Addresses that pods with rules for DNS have learned
+    #[command(subcommand)]
+    Names(Action),
 }
 
 #[derive(Debug, Subcommand)]
@@ -88,6 +94,7 @@ impl Bpf {
             MapCommand::Services(action) => (Map::Services, action),
             MapCommand::Policy(action) => (Map::Policy, action),
             MapCommand::Ipcache(action) => (Map::Ipcache, action),
+            MapCommand::Names(action) => (Map::Names, action),
             MapCommand::Connections(action) => (Map::Connections, action),
         };
         list.run(map)
@@ -149,6 +156,7 @@ fn listing(map: Map, response: &ListResponse) -> anyhow::Result<Listing> {
         Map::Services => services(&response.services),
         Map::Policy => policies(&response.policies),
         Map::Ipcache => addresses(&response.addresses),
+        Map::Names => names(&response.names),
         Map::Connections => connections(&response.connections),
     }
 }
@@ -264,6 +272,22 @@ fn connections(connections: &[Connection]) -> anyhow::Result<Listing> {
             escaped(destination),
         ];
         list.push(escaped(&format!("{source}-{destination}")), connection, cells)?;
+    }
+    Ok(list)
+}
+
+fn names(addresses: &[NamedAddress]) -> anyhow::Result<Listing> {
+    let mut list = Listing::new("NameMap", &["POD", "NAMES", "ADDRESS", "ALLOWED BY", "EXPIRES IN"], &[]);
+    for entry in addresses {
+        let NamedAddress { pod, address, names, selectors, expires_seconds } = entry;
+        let cells = vec![
+            dash(pod),
+            dash(&names.join(", ")),
+            dash(address),
+            dash(&selectors.join(", ")),
+            format!("{expires_seconds} s"),
+        ];
+        list.push(escaped(&format!("{pod} {address}")), entry, cells)?;
     }
     Ok(list)
 }

@@ -28,6 +28,7 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::{DeleteParams, DynamicObject};
 use kube::{Api, Client, ResourceExt};
+use landbridge_api::policy_crds::{POLICY_CRDS, lacking_fields};
 use landbridge_output::{Mark, escaped, print_line};
 use serde_json::{Value, json};
 
@@ -215,6 +216,7 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         refuse(&node_checks::problems(&client, &facts, &objects, deadline).await?)?;
     }
     let rollout = Rollout { client: &client, namespace, dry_run: settings.dry_run, deadline };
+    rollout.apply_policy_crds().await?;
     rollout.apply(&objects, values.apiserver.replicas, &others).await?;
     rollout.delete_former(&objects, facts.installed.as_ref()).await?;
     if settings.dry_run {
@@ -280,6 +282,29 @@ struct Rollout<'a> {
 }
 
 impl Rollout<'_> {
+    /// Applies the CRDs of Cilium's kinds, unless the cluster has other ones. `uninstall` leaves them, with all policies.
+    async fn apply_policy_crds(&self) -> anyhow::Result<()> {
+        const PART_OF: &str = "app.kubernetes.io/part-of";
+        for text in POLICY_CRDS {
+            let ours = chart::parse(text)?;
+            let found = objects::get(self.client, &ours).await?;
+            let Some(other) = found.filter(|found| found.labels().get(PART_OF) != ours.labels().get(PART_OF))
+            else {
+                let change = apply(self.client, &ours, self.dry_run).await?;
+                print_line(format_args!("{change:<9}  {}", describe(&ours)))?;
+                continue;
+            };
+            if let Some(lacking) = lacking_fields(&serde_json::to_value(&ours)?, &other.data) {
+                print_line(format_args!(
+                    "{} {}; it belongs to another program, and stays",
+                    Mark::Warning,
+                    escaped(&lacking)
+                ))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Applies all objects. Deletes the `DaemonSet`s of `others` as late as possible, when only the agents are missing.
     async fn apply(
         &self,

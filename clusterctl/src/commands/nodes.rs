@@ -30,7 +30,7 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     let mut nodes = Listing::new(
         "NodeList",
         &["CLUSTER", "NODE", "STATUS", "PODS", "REACHABLE NODES", "MAX RTT", "MAX LOSS"],
-        &["AVOIDED NODES", "ADDRESS", "POD CIDR", "DROPPED PACKETS"],
+        &["AVOIDED NODES", "ADDRESS", "POD CIDR", "PROXY", "DROPPED PACKETS"],
     );
     for cluster in &answers.clusters {
         for node in &cluster.nodes {
@@ -80,6 +80,7 @@ fn cells(cluster: &GetStatusResponse, node: &NodeStatus) -> Vec<String> {
         list(avoided),
         escaped(&node.address),
         escaped(&node.pod_cidr),
+        escaped(&node.proxy),
         list(drops),
     ]
 }

@@ -173,7 +173,7 @@ async fn logs_of(context: &ClusterContext, timeout: Duration) -> Vec<(String, St
     let read = async {
         let client = in_time(&context.name, timeout, client(kubeconfig.as_ref().clone(), name)).await?;
         let ours = ListParams::default()
-            .labels("app.kubernetes.io/name in (landbridge-apiserver, landbridge-agent)");
+            .labels("app.kubernetes.io/name in (landbridge-apiserver, landbridge-agent, landbridge-proxy)");
         let pods = async { Api::<Pod>::all(client.clone()).list(&ours).await.map_err(api_error) };
         let pods = in_time(&context.name, timeout, pods).await?;
         let read = async |pod: &Pod| {

@@ -171,10 +171,15 @@ impl Why {
         clusters: &mut Clusters<'_>,
         answer: &mut Answer,
     ) -> anyhow::Result<Option<Destination>> {
-        let of = |cluster: &str, kind| Some(Destination { cluster: cluster.to_owned(), kind: Some(kind) });
+        let of = |cluster: &str, kind| {
+            Some(Destination { cluster: cluster.to_owned(), kind: Some(kind), host: String::new() })
+        };
         let (context, name) = match &to.name {
             Name::Address(address) => return Ok(of("", Kind::Address(address.to_string()))),
-            Name::Host(host) => return Ok(of("", Kind::Address(resolve(host, &mut answer.notes).await?))),
+            Name::Host(host) => {
+                let kind = Some(Kind::Address(resolve(host, &mut answer.notes).await?));
+                return Ok(Some(Destination { cluster: String::new(), kind, host: host.clone() }));
+            }
             Name::Node { cluster, node } => {
                 let cluster = clusters.open(cluster).await.unwrap_or_else(|_| cluster.clone());
                 return Ok(of(&cluster, Kind::Node(node.clone())));
@@ -249,7 +254,14 @@ async fn find(clusters: &Clusters<'_>, cluster: &str, name: &str) -> anyhow::Res
 
 /// Resolves a name outside of the mesh on this machine.
 async fn resolve(host: &str, notes: &mut Vec<String>) -> anyhow::Result<String> {
-    let found = lookup_host((host, 0)).await.with_context(|| {
+    /// For documentation (RFC 5737).
+    const ANY_OUTSIDE: &str = "192.0.2.1";
+    let found = lookup_host((host, 0)).await;
+    if found.is_err() && host.contains('.') {
+        notes.push(format!("this machine cannot resolve {host}, so {ANY_OUTSIDE} stands for its address, unless the pod knows one"));
+        return Ok(ANY_OUTSIDE.to_owned());
+    }
+    let found = found.with_context(|| {
         format!("cannot resolve {host}; write a service as NAMESPACE/NAME or CLUSTER/NAMESPACE/NAME")
     })?;
     let mut addresses: Vec<_> = found.map(|address| address.ip()).collect();

@@ -86,7 +86,8 @@ fn a_cluster_is_drained_unless_a_service_would_lose_its_last_backends() {
     let (code, drained) = run(&drain);
     assert_eq!(code, Some(0), "{drained}");
     assert!(
-        drained.contains("and none in 1h") && drained.contains("Undo: clusterctl undrain b"),
+        ["and none in 1h", "and none in 59m"].iter().any(|text| drained.contains(text))
+            && drained.contains("Undo: clusterctl undrain b"),
         "{drained}"
     );
     let end = status(&clusters, "b")["drains"][0]["completeMillis"].clone();

@@ -35,6 +35,7 @@ fn print_writes_all_manifests() {
             "ServiceAccount",
             "DaemonSet",
             "Service",
+            "DaemonSet",
         ]
     );
     assert!(manifests.contains("https://192.0.2.1:2479"), "{manifests}");

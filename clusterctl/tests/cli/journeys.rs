@@ -404,7 +404,7 @@ impl Playground {
         let expected = [
             format!(":11:7: M0606 {policy}"),
             format!(":12:7: M0604 {policy}"),
-            format!(":15:7: M0602 {policy}"),
+            format!(":15:15: M0602 {policy}"),
         ];
         assert_eq!((code, places.join("\n")), (3, expected.join("\n")), "{text}");
     }

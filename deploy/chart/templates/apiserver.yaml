@@ -36,7 +36,12 @@ rules:
   - {apiGroups: [""], resources: [namespaces, nodes, pods, services], verbs: [list, watch]}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies, servicecidrs], verbs: [list, watch]}
-  - {apiGroups: [cilium.io], resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies], verbs: [list, watch]}
+  - {apiGroups: [cilium.io], resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumcidrgroups], verbs: [list, watch]}
+  # Whether their definitions have all supported fields
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [ciliumnetworkpolicies.cilium.io, ciliumclusterwidenetworkpolicies.cilium.io, ciliumcidrgroups.cilium.io]
+    verbs: [get]
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies], verbs: [list, watch]}
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies/status], verbs: [patch]}
   # Ranges of nodes that have none, in an annotation

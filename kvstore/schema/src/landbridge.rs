@@ -56,15 +56,16 @@ pub use config::{
 };
 pub use health::{
     AppliedDrains, ConnectErrors, DrainedConnections, DropCount, Ejection, EjectionCause, FailoverReport,
-    MapUsage, NodeReport, PathCounts, PathFault, PathReport, ServiceReport, Validity, agent_certificate_key,
+    MapUsage, NodeReport, PathCounts, PathFault, PathReport, ProxyState, ServiceReport, Validity,
+    agent_certificate_key,
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
-    Affinity, BalanceAlgorithm, ClientKey, Entity, ExternalAccess, Failover, HostPort, IcmpType,
-    LabelExpression, LabelKey, LabelOperator, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod,
-    LocalPort, LocalService, NODE_PORTS, PassiveHealth, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName,
-    RateLimits, Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, count_backends,
-    stopped_fault_key,
+    Affinity, BalanceAlgorithm, ClientKey, DnsPattern, DnsRule, Entity, ExternalAccess, Failover, HostPort,
+    IcmpType, InvalidDnsPattern, LabelExpression, LabelKey, LabelOperator, LoadBalancing, LocalBackend,
+    LocalBackendPort, LocalPod, LocalPort, LocalService, NODE_PORTS, PassiveHealth, PeerReference, Policy,
+    PolicyPeer, PolicyPort, PolicyRule, PortName, RateLimits, Selector, ServiceCidrs, ServiceName,
+    TopologyHints, TrafficPolicy, count_backends, stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,

@@ -10,6 +10,7 @@ mod load;
 mod manifests;
 mod map;
 mod mesh;
+pub mod names;
 mod outage;
 mod playground;
 mod requests;

@@ -4,6 +4,7 @@
 
 mod failover;
 mod kubernetes;
+mod names;
 mod packet_path;
 
 use std::fmt;
@@ -96,7 +97,8 @@ fn show_all(mesh: &mut Mesh) -> anyhow::Result<()> {
     heading("The same service works for virtual machines, where Landbridge sees packets but no sockets")?;
     packet_path::show(mesh)?;
     policy_applies_across_clusters(mesh)?;
-    failover::show(mesh)
+    failover::show(mesh)?;
+    names::show(mesh)
 }
 
 /// Runs `clusterctl` and shows its output, as if the user had typed `args`.

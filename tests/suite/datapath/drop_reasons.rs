@@ -344,6 +344,8 @@ fn every_drop_reason_occurs() {
     seen.0.insert(Reason::NO_SERVICE_BACKEND);
     // It needs allowances; see `second_tries`.
     seen.0.insert(Reason::CONNECTION_LIMIT);
+    // They need a proxy; see `dns_policies`.
+    seen.0.extend([Reason::NO_PROXY, Reason::RATE_LIMITED]);
 
     let unseen: Vec<&str> =
         Reason::ALL.iter().filter(|reason| !seen.0.contains(reason)).map(|reason| reason.name()).collect();

@@ -13,8 +13,9 @@ use anyhow::{Context, anyhow};
 use proc_macro2::{Delimiter, Ident, TokenStream, TokenTree};
 
 /// The roots of the crates with layers.
-const ROOTS: [&str; 5] = [
+const ROOTS: [&str; 6] = [
     "agent/mesh/src/lib.rs",
+    "agent/proxy/src/lib.rs",
     "agent/src/lib.rs",
     "apiserver/src/lib.rs",
     "bpf/programs/src/main.rs",

@@ -65,6 +65,7 @@ const PARTS: &[Part] = &[
         &[guest(LINUX_6_1)],
         &[
             "kernels::packets_pass_on_6_1",
+            "kernels::rules_for_dns_work_on_6_1",
             "kernels::second_tries_work_on_6_1",
             "kernels::the_check_names_what_a_node_lacks_on_6_1",
         ],
@@ -107,6 +108,18 @@ const PARTS: &[Part] = &[
             "flow_relay::hubble_reads_the_flows_of_all_nodes_from_the_apiserver",
             "hubble::hubble_relay_reads_the_flows_of_all_nodes",
             "hubble::the_command_line_of_hubble_shows_flows",
+        ],
+    )
+    .with_root(),
+    part(
+        "dns",
+        Level::Full,
+        &[],
+        &[
+            "dns_policies::connections_outlive_their_address_but_not_their_rule",
+            "dns_policies::floods_and_a_missing_proxy_allow_nothing_more",
+            "dns_policies::no_query_is_lost_while_agent_and_proxy_restart",
+            "dns_policies::real_resolvers_get_past_denied_search_domains",
         ],
     )
     .with_root(),

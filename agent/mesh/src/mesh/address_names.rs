@@ -26,6 +26,8 @@ pub enum AddressName {
     Service(NamespacedName),
     /// An address outside of the mesh, in this CIDR of a policy.
     Range(IpPrefix),
+    /// An address outside of the mesh, which the pod at the other end has got from DNS for this name.
+    Host(String),
 }
 
 impl Mesh {

@@ -49,6 +49,8 @@ pub enum Sender {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Destination {
     Address(IpAddr),
+    /// A DNS name in lower case without the final dot, and one of its addresses.
+    Host(String, IpAddr),
     Pod {
         cluster: ClusterName,
         pod: NamespacedName,
@@ -103,6 +105,8 @@ pub enum StepKind {
     Destination,
     /// The selection of a backend.
     Service,
+    /// The rules of the sender for DNS.
+    Dns,
     /// The policies of the sender.
     Egress,
     /// The way between the nodes.
@@ -133,6 +137,7 @@ impl StepKind {
             Self::Source => "source",
             Self::Destination => "destination",
             Self::Service => "service",
+            Self::Dns => "dns",
             Self::Egress => "egress",
             Self::Route => "route",
             Self::Arrival => "arrival",
@@ -164,6 +169,7 @@ impl fmt::Display for Named<'_> {
             }
             Some(AddressName::Node(node)) => write!(f, "node {node}"),
             Some(AddressName::Service(service)) => write!(f, "service {service}"),
+            Some(AddressName::Host(name)) => f.write_str(name),
             Some(AddressName::Range(_)) | None => write!(f, "{}", IpAddr::from(self.1)),
         }
     }

@@ -20,6 +20,7 @@ use landbridge_bpf_maps::{BlockEntry, PeerKind, PolicyKey, PolicyVerdict, identi
 use landbridge_kvstore_schema::IpPrefix;
 
 use super::cidr_identities::all_of_family;
+use super::rule_sets::Names;
 use crate::address_ranges::{cidr_key, covers};
 
 /// The addresses in `range`, but not in `except`.
@@ -61,13 +62,18 @@ fn within(range: IpPrefix, sorted: &[IpPrefix]) -> Range<usize> {
     start..start + sorted[start..].partition_point(|cidr| range.contains(cidr.network()))
 }
 
-/// Keys of rules without their peer, and the verdict.
+/// Keys of rules without their peer, the verdict, and the names if they are rules for DNS.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Ports(BTreeSet<PolicyKey>, PolicyVerdict);
+struct Ports(BTreeSet<PolicyKey>, PolicyVerdict, Option<Names>);
+
+/// A rule, with its names if it is one for DNS.
+type Rule = (PolicyKey, PolicyVerdict, Option<Names>);
 
 impl Ports {
-    fn rules_for(&self, peer: u32) -> impl Iterator<Item = (PolicyKey, PolicyVerdict)> {
-        self.0.iter().map(move |ports| (PolicyKey { peer, kind: PeerKind::Identity as u8, ..*ports }, self.1))
+    fn rules_for(&self, peer: u32) -> impl Iterator<Item = Rule> {
+        let keys =
+            self.0.iter().map(move |ports| PolicyKey { peer, kind: PeerKind::Identity as u8, ..*ports });
+        keys.map(|key| (key, self.1, self.2.clone()))
     }
 }
 
@@ -79,13 +85,24 @@ pub(super) struct AddressRules(BTreeMap<Ports, BTreeSet<IpBlock>>);
 #[derive(Debug, Default)]
 pub(super) struct NumberedRules {
     pub(super) blocks: BTreeMap<IpPrefix, BlockEntry>,
-    pub(super) rules: Vec<(PolicyKey, PolicyVerdict)>,
+    pub(super) rules: Vec<Rule>,
 }
 
 impl AddressRules {
     pub(super) fn add(&mut self, blocks: Vec<IpBlock>, ports: &[PolicyKey], verdict: PolicyVerdict) {
+        self.add_with(blocks, ports, verdict, None);
+    }
+
+    /// `names` are those of a rule for DNS.
+    pub(super) fn add_with(
+        &mut self,
+        blocks: Vec<IpBlock>,
+        ports: &[PolicyKey],
+        verdict: PolicyVerdict,
+        names: Option<Names>,
+    ) {
         if !blocks.is_empty() && !ports.is_empty() {
-            self.0.entry(Ports(ports.iter().copied().collect(), verdict)).or_default().extend(blocks);
+            self.0.entry(Ports(ports.iter().copied().collect(), verdict, names)).or_default().extend(blocks);
         }
     }
 
@@ -109,7 +126,9 @@ impl AddressRules {
     ) -> impl Iterator<Item = (PolicyKey, PolicyVerdict)> {
         let selects = move |block: &IpBlock| (is_outside || block.mesh) && block.contains(address);
         let matching = self.0.iter().filter(move |(_, blocks)| blocks.iter().any(selects));
-        matching.flat_map(|(ports, _)| ports.rules_for(identity::FIRST_BLOCK))
+        matching
+            .flat_map(|(ports, _)| ports.rules_for(identity::FIRST_BLOCK))
+            .map(|(key, verdict, _)| (key, verdict))
     }
 
     /// Numbers the CIDRs by their rules.
@@ -198,8 +217,8 @@ mod tests {
                 let around = blocks.iter().filter(|(cidr, _)| covers(cidr_key(**cidr), cidr_key(IpPrefix::host(address))));
                 let entry = around.max_by_key(|(cidr, _)| cidr_key(**cidr).prefix_len).map(|(_, entry)| *entry);
                 let BlockEntry { outside, mesh } = entry.unwrap_or_default();
-                let found = numbered.iter().filter(|(key, _)| key.peer == if is_outside { outside } else { mesh });
-                let found: Vec<u8> = found.map(|(key, _)| key.protocol).collect();
+                let found = numbered.iter().filter(|(key, ..)| key.peer == if is_outside { outside } else { mesh });
+                let found: Vec<u8> = found.map(|(key, ..)| key.protocol).collect();
                 let expected: Vec<u8> = rules.at(address, is_outside).map(|(key, _)| key.protocol).collect();
                 prop_assert_eq!(found, expected, "{}", address);
             }

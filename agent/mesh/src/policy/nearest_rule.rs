@@ -65,7 +65,10 @@ impl Policies {
                 Direction::Ingress => policy.ingress.as_ref()?,
                 Direction::Egress => policy.egress.as_ref()?,
             };
-            Some(rules.iter().filter(|rule| !rule.deny).map(move |rule| (name, rule)))
+            let has_ports = |rule: &&PolicyRule| {
+                rule.own_ports() != Some(&[]) || !rule.port_names.is_empty() || !rule.icmp_types.is_empty()
+            };
+            Some(rules.iter().filter(|rule| !rule.deny).filter(has_ports).map(move |rule| (name, rule)))
         });
         let differences = rules.flatten().filter_map(|(name, rule)| Some((name, rule, peer.compare(rule)?)));
         let weight = |differences: &[Difference]| differences.iter().map(|one| one.weight).sum::<u32>();
@@ -213,7 +216,9 @@ impl Peer<'_> {
                 cluster.is_some_and(|cluster| cluster.value() == self.cluster.as_str())
             }
             Entity::Cluster => matches!(self.lookup.peer, identity::HOST | identity::REMOTE_NODE),
-            Entity::ClusterMesh => is_pod,
+            Entity::ClusterMesh => {
+                is_pod || matches!(self.lookup.peer, identity::HOST | identity::REMOTE_NODE)
+            }
             Entity::Host => self.lookup.peer == identity::HOST,
             Entity::RemoteNode => self.lookup.peer == identity::REMOTE_NODE,
         }
@@ -246,7 +251,11 @@ fn difference(expression: &LabelExpression, labels: &Labels, it: &str) -> Differ
 fn describe(rule: &PolicyRule, direction: Direction) -> String {
     let peers = match rule.own_peers() {
         None => "all peers".to_owned(),
-        Some(peers) => peers.iter().map(describe_peer).collect::<Vec<_>>().join(" or "),
+        Some(peers) => {
+            let services = rule.services.iter().map(|service| format!("the backends of {}", service.name));
+            let names = rule.names.iter().map(ToString::to_string);
+            peers.iter().map(describe_peer).chain(services).chain(names).collect::<Vec<_>>().join(" or ")
+        }
     };
     let Some(ports) = rule.own_ports() else { return peers };
     let ports = ports.iter().map(|port| {
@@ -271,7 +280,7 @@ fn describe_peer(peer: &PolicyPeer) -> String {
             Entity::All => "all peers",
             Entity::World => "addresses outside of the mesh",
             Entity::Cluster => "pods and nodes of the same cluster",
-            Entity::ClusterMesh => "pods of all clusters",
+            Entity::ClusterMesh => "pods and nodes of all clusters",
             Entity::Host => "the node of the pod",
             Entity::RemoteNode => "other nodes",
         }

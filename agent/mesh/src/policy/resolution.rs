@@ -1,14 +1,17 @@
 //! Resolves the rules of a policy: peers to identities, and ports to prefixes.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict, identity};
+use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{
-    Entity, IcmpType, NamedPort, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
+    DnsRule, Entity, IcmpType, NamedPort, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
 };
 
 use super::address_rules::IpBlock;
 use super::named_ports::{self, Receivers};
+use super::proxy_rules::number_of;
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
 use super::{PolicyContext, ResolvedPolicy, port_range, selector, unknown_pods_of};
@@ -51,10 +54,17 @@ impl PolicyContext<'_> {
         let mut rule_set = RuleSet::default();
         for rule in rules {
             let verdict = if rule.deny { PolicyVerdict::Deny } else { PolicyVerdict::Allow };
+            let dns = rule.dns.as_ref().map(|dns| (dns_ports(dns), Arc::new(dns.names.clone())));
             let mut ports = ports(rule.own_ports());
             ports.extend(named(rule));
             ports.extend(rule.icmp_types.iter().copied().map(icmp));
-            for (kind, peer) in peers(rule) {
+            let selectors = rule.names.iter().map(|name| (PeerKind::Identity, number_of(name)));
+            for (kind, peer) in peers(rule).into_iter().chain(selectors) {
+                if let Some((ports, names)) = &dns {
+                    for ports in ports {
+                        rule_set.add_dns(PolicyKey { peer, kind: kind as u8, ..*ports }, names);
+                    }
+                }
                 for ports in &ports {
                     rule_set.add(PolicyKey { peer, kind: kind as u8, ..*ports }, verdict);
                 }
@@ -62,7 +72,11 @@ impl PolicyContext<'_> {
                     return None;
                 }
             }
+            rule_set.selectors.extend(rule.names.iter().cloned());
             rule_set.by_address.add(blocks(rule), &ports, verdict);
+            if let Some((ports, names)) = dns {
+                rule_set.by_address.add_with(blocks(rule), &ports, verdict, Some(names));
+            }
             if let Some(receivers) = receivers {
                 self.add_receiver_rules(rule, receivers, &mut rule_set);
             }
@@ -149,7 +163,12 @@ impl PolicyContext<'_> {
                 (PeerKind::Identity, identity::HEALTH),
                 (PeerKind::Identity, identity::REMOTE_NODE),
             ],
-            Entity::ClusterMesh => vec![(PeerKind::Mesh, 0)],
+            Entity::ClusterMesh => vec![
+                (PeerKind::Mesh, 0),
+                (PeerKind::Identity, identity::HOST),
+                (PeerKind::Identity, identity::HEALTH),
+                (PeerKind::Identity, identity::REMOTE_NODE),
+            ],
             Entity::Host => vec![(PeerKind::Identity, identity::HOST)],
             Entity::RemoteNode => vec![(PeerKind::Identity, identity::REMOTE_NODE)],
         }
@@ -165,6 +184,13 @@ fn blocks(rule: &PolicyRule) -> Vec<IpBlock> {
         PolicyPeer::Pods(_) | PolicyPeer::Entity(_) => None,
     });
     blocks.collect()
+}
+
+/// Returns the rule keys for the ports of DNS servers, without a peer. The proxy speaks UDP and TCP.
+fn dns_ports(rule: &DnsRule) -> Vec<PolicyKey> {
+    let mut keys = ports(Some(&rule.ports));
+    keys.retain(|key| matches!(key.protocol, TCP | UDP) && key.port_prefix_len == PolicyKey::ONE_PORT);
+    keys
 }
 
 /// Returns the rule key of an ICMP type, likewise without a peer.

@@ -8,15 +8,22 @@
 //! - The set without rules always has the ID [`PolicySet::DENY_ALL`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use landbridge_bpf_maps::{BlockEntry, BlockKey, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict};
-use landbridge_kvstore_schema::IpPrefix;
+use landbridge_bpf_maps::{
+    BlockEntry, BlockKey, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
+};
+use landbridge_kvstore_schema::{DnsPattern, IpPrefix};
 
 use super::address_rules::{AddressRules, NumberedRules};
+use super::proxy_rules::{DnsRules, NameSelector, number_of};
 use crate::address_ranges::cidr_key;
 
 /// Contents of the `POLICY` and `IP_BLOCKS` maps.
 pub(crate) type RuleMaps = (BTreeMap<PolicyKey, PolicyEntry>, BTreeMap<BlockKey, BlockEntry>);
+
+/// The names of rules for DNS. Many keys share them.
+pub(super) type Names = Arc<BTreeSet<DnsPattern>>;
 
 /// The rules for one direction of an endpoint. Their keys have no set ID.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +32,10 @@ pub(super) struct RuleSet {
     /// Until [`RuleSet::number_cidrs`] turns them into `blocks` and more `rules`.
     pub(super) by_address: AddressRules,
     blocks: BTreeMap<IpPrefix, BlockEntry>,
+    /// Those of `rules` whose packets go through the proxy, with the names that it allows. `None` for all names.
+    dns: BTreeMap<PolicyKey, Option<Names>>,
+    /// The selectors among the peers of `rules`.
+    pub(super) selectors: BTreeSet<DnsPattern>,
     port_prefixes: u16,
     unused_forms: KeyForms,
 }
@@ -35,6 +46,8 @@ impl Default for RuleSet {
             rules: BTreeMap::new(),
             by_address: AddressRules::default(),
             blocks: BTreeMap::new(),
+            dns: BTreeMap::new(),
+            selectors: BTreeSet::new(),
             port_prefixes: 0,
             unused_forms: KeyForms::ALL,
         }
@@ -44,12 +57,85 @@ impl Default for RuleSet {
 impl RuleSet {
     /// Adds a rule. If there are two rules for the same key, the one that denies stays.
     pub(super) fn add(&mut self, key: PolicyKey, verdict: PolicyVerdict) {
+        if let Some(names) = self.dns.get_mut(&key) {
+            *names = None;
+        }
         let entry = self.rules.entry(key).or_insert(verdict);
         *entry = verdict.max(*entry);
         self.unused_forms = KeyForms(self.unused_forms.0 & !KeyForms::of(&key).0);
         if (1..PolicyKey::ONE_PORT).contains(&key.port_prefix_len) {
             self.port_prefixes |= 1 << key.port_prefix_len;
         }
+    }
+
+    /// Adds a rule that allows DNS queries for some names.
+    pub(super) fn add_dns(&mut self, key: PolicyKey, names: &Names) {
+        let allowed = match self.dns.remove(&key) {
+            _ if names.iter().any(DnsPattern::is_all) => None,
+            Some(Some(before)) if before == *names => Some(before),
+            Some(before) => before.map(|before| Arc::new(&*before | names)),
+            None => (!self.rules.contains_key(&key)).then(|| Arc::clone(names)),
+        };
+        self.add(key, PolicyVerdict::Allow);
+        self.dns.insert(key, allowed);
+        self.unused_forms.0 &= !KeyForms::PROXY.0;
+    }
+
+    /// The different lists of names for each port of DNS servers, in the order of their bits.
+    fn groups(&self) -> BTreeMap<u16, BTreeSet<&Names>> {
+        let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
+        for (key, names) in &self.dns {
+            groups.entry(u16::from_be_bytes(key.port)).or_default().extend(names);
+        }
+        groups
+    }
+
+    /// Whether some servers get no query at all, because there are too many different lists.
+    pub(super) fn has_too_many_groups(&self) -> bool {
+        self.groups().values().any(|groups| groups.len() > PolicyEntry::GROUPS)
+    }
+
+    /// Whether a rule for DNS allows a name at any server. `None` without such rules.
+    pub(super) fn allows_query(&self, name: &str) -> Option<bool> {
+        let is_allowed =
+            |names: &Option<Names>| names.as_ref().is_none_or(|all| all.iter().any(|one| one.matches(name)));
+        let is_wider = |(key, verdict): (&PolicyKey, &PolicyVerdict)| {
+            let is_for_servers =
+                |dns: &PolicyKey| key.kind != PeerKind::Identity as u8 || key.peer == dns.peer;
+            *verdict == PolicyVerdict::Allow && key.protocol == 0 && self.dns.keys().any(is_for_servers)
+        };
+        (!self.dns.is_empty()).then(|| self.dns.values().any(is_allowed) || self.rules.iter().any(is_wider))
+    }
+
+    /// Returns the rules for the proxy; `None` if it gets no packets.
+    fn dns_rules(&self) -> Option<DnsRules> {
+        let names =
+            |groups: BTreeSet<&Names>| groups.into_iter().map(|names| BTreeSet::clone(names)).collect();
+        let queries = self.groups().into_iter().map(|(port, groups)| (port, names(groups))).collect();
+        let selectors = self.selectors.iter().map(|selector| {
+            let number = number_of(selector);
+            let keys =
+                self.rules.range(PolicyKey { peer: number, ..PolicyKey::default() }..).map(|(key, _)| key);
+            let ports = keys.take_while(|key| key.peer == number);
+            let ports: Vec<u8> =
+                ports.flat_map(|key| [key.port[0], key.port[1], key.protocol, key.port_prefix_len]).collect();
+            (selector.clone(), NameSelector { number, ports: hash(&ports) })
+        });
+        (!self.dns.is_empty()).then(|| DnsRules { queries, selectors: selectors.collect() })
+    }
+
+    /// The values of the `POLICY` map.
+    fn verdicts(&self) -> impl Iterator<Item = (&PolicyKey, u8)> {
+        let groups = self.groups();
+        self.rules.iter().map(move |(key, verdict)| match (verdict, self.dns.get(key)) {
+            (PolicyVerdict::Deny, _) | (_, None) => (key, *verdict as u8),
+            (_, Some(None)) => (key, PolicyEntry::PROXY | *verdict as u8),
+            (_, Some(Some(names))) => {
+                let before =
+                    groups[&u16::from_be_bytes(key.port)].iter().take_while(|other| **other != names);
+                (key, PolicyEntry::PROXY | PolicyEntry::group(before.count()))
+            }
+        })
     }
 
     /// Returns the verdict of the rule with this key.
@@ -68,8 +154,16 @@ impl RuleSet {
 
     pub(super) fn extend(&mut self, other: &Self) {
         for (key, verdict) in &other.rules {
-            self.add(*key, *verdict);
+            match other.dns.get(key) {
+                Some(Some(names)) => self.add_dns(*key, names),
+                Some(None) => {
+                    self.add_dns(*key, &Names::default());
+                    self.add(*key, *verdict);
+                }
+                None => self.add(*key, *verdict),
+            }
         }
+        self.selectors.extend(other.selectors.iter().cloned());
         self.by_address.extend(&other.by_address);
     }
 
@@ -79,8 +173,11 @@ impl RuleSet {
         if !rules.is_empty() {
             self.blocks = blocks;
         }
-        for (key, verdict) in rules {
-            self.add(key, verdict);
+        for (key, verdict, names) in rules {
+            match names {
+                Some(names) => self.add_dns(key, &names),
+                None => self.add(key, verdict),
+            }
         }
         Some(())
     }
@@ -100,16 +197,19 @@ impl RuleSet {
     }
 
     fn hash(&self) -> u32 {
-        let bytes = self.rules.iter().flat_map(|(key, verdict)| {
+        let bytes = self.verdicts().flat_map(|(key, verdict)| {
             let PolicyKey { set: _, peer, port, protocol, kind, port_prefix_len, reserved: _ } = *key;
             let [a, b, c, d] = peer.to_be_bytes();
-            [a, b, c, d, port[0], port[1], protocol, kind, port_prefix_len, *verdict as u8]
+            [a, b, c, d, port[0], port[1], protocol, kind, port_prefix_len, verdict]
         });
         let mut bytes: Vec<u8> = bytes.collect();
         for (cidr, entry) in &self.blocks {
             let key = cidr_key(*cidr);
             bytes.extend(key.address.0);
             bytes.extend([key.prefix_len, entry.outside, entry.mesh].into_iter().flat_map(u32::to_be_bytes));
+        }
+        for names in self.groups().into_values().flatten() {
+            bytes.extend(names.iter().flat_map(|name| name.as_str().bytes().chain([b' '])).chain([b'\n']));
         }
         hash(&bytes)
     }
@@ -152,11 +252,22 @@ impl RuleSets {
         *self.ids.get(rule_set).expect("`assign` was called with all rule sets")
     }
 
+    /// Returns the rules of the sets that need the proxy.
+    pub(super) fn dns_rules(&self) -> BTreeMap<u32, DnsRules> {
+        let proxied = self.ids.iter().filter(|(rule_set, _)| !rule_set.dns.is_empty());
+        proxied.filter_map(|(rule_set, set)| Some((set.0, rule_set.dns_rules()?))).collect()
+    }
+
+    /// Finds a rule set in use.
+    pub(super) fn find(&self, set: PolicySet) -> Option<&RuleSet> {
+        self.ids.iter().find_map(|(rule_set, id)| (*id == set).then_some(rule_set))
+    }
+
     /// Returns the rules of all sets in use.
     pub(super) fn entries(&self) -> RuleMaps {
         let entries = self.ids.iter().flat_map(|(rule_set, set)| {
-            rule_set.rules.iter().map(|(key, verdict)| {
-                let entry = PolicyEntry { verdict: *verdict as u8, reserved: [0; 3] };
+            rule_set.verdicts().map(|(key, verdict)| {
+                let entry = PolicyEntry { verdict, reserved: [0; 3] };
                 (PolicyKey { set: *set, ..*key }, entry)
             })
         });

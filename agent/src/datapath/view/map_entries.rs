@@ -7,16 +7,19 @@ mod names;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use landbridge_api::maps::{
-    Address as AddressEntry, Backend, Connection, ListResponse, Map, PodPolicy, Rule, Service,
+    Address as AddressEntry, Backend, Connection, ListResponse, Map, NamedAddress, PodPolicy, Rule, Service,
 };
-use landbridge_bpf_loader::MapError;
+use landbridge_bpf_loader::{MapError, ProxyMaps};
 use landbridge_bpf_maps::{
     Address, Algorithm, ConnectionEntry, ConnectionKey, Direction, Endpoint, IpcacheEntry, PolicyKey,
     PolicySet, PolicyVerdict, ServiceKey, ServiceSettings, identity,
 };
+use landbridge_bpf_verdict::conntrack::to_nanoseconds;
 use landbridge_kvstore_schema::{IpPrefix, NamespacedName};
+use landbridge_proxy::dns::LearnedAddress;
 
 use self::names::{CidrNames, Names, peers, ports};
 use super::{NodeState, QueryError};
@@ -30,6 +33,8 @@ pub(crate) struct MapQuery {
     pub(crate) about: Option<About>,
     /// Maximum number of entries.
     pub(crate) limit: usize,
+    /// For [`Map::Names`]: what the proxy knows.
+    pub(crate) learned: Vec<LearnedAddress>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +80,7 @@ impl<T> Limited<T> {
 impl NodeState<'_> {
     /// Returns entries of a map as the programs see them now.
     pub(crate) fn map_entries(self, query: &MapQuery) -> Result<ListResponse, QueryError> {
-        let MapQuery { map, about, limit } = query;
+        let MapQuery { map, about, limit, learned } = query;
         let wanted = Wanted(about.as_ref().map(|about| match about {
             About::Addresses(range) => vec![*range],
             About::Pod(name) | About::Name(name) => {
@@ -86,6 +91,7 @@ impl NodeState<'_> {
             Map::Services => self.service_entries(&wanted, *limit),
             Map::Policy => self.policy_entries(&wanted, *limit),
             Map::Ipcache => self.address_entries(&wanted, *limit),
+            Map::Names => Ok(self.name_entries(&wanted, learned, *limit)),
             Map::Connections => {
                 let is_of_pod = matches!(about, Some(About::Pod(_)));
                 Ok(self.connection_entries(wanted, is_of_pod, *limit))
@@ -165,10 +171,14 @@ impl NodeState<'_> {
                     .take_while(|(key, _)| key.set == set && set != PolicySet::NOT_ENFORCED)
                 {
                     let Some(rule) = live.find_rule(key)? else { continue };
-                    let is_denial = rule.verdict == PolicyVerdict::Deny as u8;
+                    let verdict = match rule.verdict {
+                        verdict if verdict == PolicyVerdict::Deny as u8 => "deny",
+                        verdict if verdict == PolicyVerdict::Allow as u8 => "allow",
+                        _ => "proxy",
+                    };
                     for peer in peers(self.mesh, &ranges, key) {
                         rules.add(|| Rule {
-                            verdict: if is_denial { "deny" } else { "allow" }.to_owned(),
+                            verdict: verdict.to_owned(),
                             peer,
                             peer_id: key.peer,
                             ports: ports(key),
@@ -232,6 +242,39 @@ impl NodeState<'_> {
                 .map(|underlay| IpAddr::from(underlay).to_string())
                 .unwrap_or_default(),
         })
+    }
+
+    /// The latest ones first.
+    fn name_entries(self, wanted: &Wanted, learned: &[LearnedAddress], limit: usize) -> ListResponse {
+        let (mut found, now) = (Limited::new(limit), ProxyMaps::now());
+        let endpoints = &self.datapath.maps().endpoints;
+        let names = Names::of(self.mesh, endpoints.keys().copied());
+        // A pod has an entry for each of its addresses.
+        let mut pods = BTreeMap::new();
+        for (address, endpoint) in endpoints {
+            pods.entry(endpoint.tag()).or_insert((false, *address, endpoint.egress)).0 |=
+                wanted.has(*address);
+        }
+        for learned in learned.iter().rev() {
+            let Some(&(is_wanted, pod, rules)) = pods.get(&learned.tag) else { continue };
+            if !is_wanted && !wanted.has(learned.address.into()) {
+                continue;
+            }
+            found.add(|| {
+                let entry = self.proxy.and_then(|proxy| proxy.address(&learned.key())).unwrap_or_default();
+                let selectors =
+                    entry.selectors.iter().filter_map(|number| self.mesh.name_selector(rules, *number));
+                let left = entry.expires_at.max(learned.expires_at).saturating_sub(now);
+                NamedAddress {
+                    pod: names.get(pod).unwrap_or_default(),
+                    address: learned.address.to_string(),
+                    names: learned.names.clone(),
+                    selectors: selectors.filter(|_| left > 0).map(str::to_owned).collect(),
+                    expires_seconds: Duration::from_nanos(to_nanoseconds(left)).as_secs(),
+                }
+            });
+        }
+        ListResponse { names: found.entries, omitted: found.omitted, ..ListResponse::default() }
     }
 
     /// A connection between two pods of this node has an entry for each. `is_of_pod`: only those of the wanted pod.

@@ -2,20 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use landbridge_agent_mesh::{AddressName, PolicyExplanation};
 use landbridge_bpf_loader::DatapathEvent;
+use landbridge_proxy::control::Request;
+use landbridge_proxy::dns::DnsEvents;
 
+use super::host_names::HostNames;
 use super::shared::Shared;
 use super::socket_owners::{SocketOwner, SocketOwners};
 use super::{EventClock, Flow, FlowNames, is_refused_call, node_port, policy_lookup};
 use crate::datapath::view::{NameQuery, Names, NodeView};
+
+/// Longest wait for the events of the proxy. Those of the programs wait meanwhile.
+const PROXY_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct FlowResolver {
     view: NodeView,
     /// Router address of this node.
     router: IpAddr,
     owners: SocketOwners,
+    hosts: HostNames,
     names: Shared<AddressName>,
     policies: Shared<PolicyExplanation>,
 }
@@ -23,7 +31,7 @@ pub(crate) struct FlowResolver {
 impl FlowResolver {
     pub(crate) fn new(view: NodeView, router: IpAddr) -> Self {
         let (names, policies) = (Shared::new(), Shared::new());
-        Self { view, router, owners: SocketOwners::default(), names, policies }
+        Self { view, router, owners: SocketOwners::default(), hosts: HostNames::default(), names, policies }
     }
 
     /// Resolves the names of a batch of events, with one query for all of them.
@@ -65,7 +73,38 @@ impl FlowResolver {
                 Some(Flow::of_socket(event, owner, &names, clock))
             }
         });
-        flows.collect()
+        let mut flows: Vec<Flow> = flows.collect();
+        for flow in &mut flows {
+            self.hosts.apply(flow);
+        }
+        flows
+    }
+
+    /// Returns the flows that the proxy has seen since the last call, and the number of those that are lost. Later flows have the
+    /// names of their addresses.
+    pub(crate) async fn flows_of_proxy(&mut self) -> (Vec<Flow>, u64) {
+        // The status says if it does not run.
+        let DnsEvents { events, lost } =
+            self.view.ask_proxy(Request::Events, PROXY_TIMEOUT).await.unwrap_or_default();
+        if events.is_empty() {
+            return (Vec::new(), lost);
+        }
+        let addresses: BTreeSet<IpAddr> =
+            events.iter().flat_map(|event| [event.client.ip(), event.server.ip()]).collect();
+        let query = NameQuery { unidentified: addresses.clone(), addresses, ..NameQuery::default() };
+        let names = self.view.names(query).await.unwrap_or_default();
+        let (names, endpoints) = (self.share(names), self.view.endpoints().await.unwrap_or_default());
+        let mut of_pod = BTreeMap::<&str, Vec<IpAddr>>::new();
+        for endpoint in &endpoints {
+            of_pod.entry(&endpoint.record.host_interface).or_default().push(endpoint.record.address);
+        }
+        let of_address: BTreeMap<_, _> =
+            of_pod.values().flat_map(|all| all.iter().map(move |address| (*address, all))).collect();
+        for event in &events {
+            self.hosts
+                .learn(event, |address| of_address.get(&address).copied().into_iter().flatten().copied());
+        }
+        (events.into_iter().map(|event| Flow::of_dns(event, &names)).collect(), lost)
     }
 
     fn share(&mut self, names: Names) -> FlowNames {

@@ -20,11 +20,14 @@ use landbridge_api::hubble::flow::{EventTypeFilter, FlowFilter, TcpFlags};
 use landbridge_bpf_maps::{EventKind, TracePoint};
 use landbridge_kvstore_schema::Labels;
 use prost::Message;
+use regex::bytes::RegexBuilder;
 
 use self::expression::Expression;
 use self::label_selector::LabelSelector;
 use super::interfaces::interface_index;
-use super::message::{self, direction, event_type, ip_version, packet, tcp_flags, uuid, verdict};
+use super::message::{
+    self, LAYER_7, direction, dns, event_type, ip_version, packet, tcp_flags, uuid, verdict,
+};
 use crate::flows::flow::{ARRIVALS, Flow, ICMP, ICMP6, SCTP, TCP, UDP, Verdict};
 
 const IGMP: u8 = 2;
@@ -33,6 +36,7 @@ const VRRP: u8 = 112;
 /// Filters and their values in a request. Each can cost time for each flow of the ring.
 const MAX_FILTERS: usize = 64;
 const MAX_VALUES: usize = 512;
+const MAX_REGEX_BYTES: usize = 256 << 10;
 
 type Condition = Box<dyn Fn(&Flow) -> bool + Send + Sync>;
 
@@ -144,7 +148,27 @@ fn conditions(
     add(!selectors.is_empty(), Box::new(move |_| is_selected));
     let protocols =
         protocol.iter().map(|name| protocol_numbers(name)).collect::<Result<Vec<_>, _>>()?.concat();
-    add(!protocol.is_empty(), Box::new(move |flow| protocols.contains(&flow.protocol)));
+    let wants_dns = protocol.iter().any(|name| name.eq_ignore_ascii_case("dns"));
+    add(
+        !protocol.is_empty(),
+        Box::new(move |flow| protocols.contains(&flow.protocol) || wants_dns && dns(flow).is_some()),
+    );
+    let queries = filter.dns_query.iter().map(|text| {
+        let expression = RegexBuilder::new(text)
+            .unicode(false)
+            .size_limit(MAX_REGEX_BYTES)
+            .dfa_size_limit(MAX_REGEX_BYTES)
+            .build();
+        expression.map_err(|error| InvalidFilter::value("regular expression", text, error))
+    });
+    let queries = queries.collect::<Result<Vec<_>, _>>()?;
+    add(
+        !queries.is_empty(),
+        Box::new(move |flow| {
+            let name = dns(flow).map(|event| format!("{}.", event.question.name));
+            name.is_some_and(|name| queries.iter().any(|query| query.is_match(name.as_bytes())))
+        }),
+    );
     let interfaces: Vec<Option<u32>> = filter.interface.iter().map(interface_index).collect();
     add(
         !interfaces.is_empty(),
@@ -190,7 +214,9 @@ fn missing_type(wanted: EventTypeFilter, has_arrivals: bool) -> Option<&'static 
         Some(EventKind::Trace) if !has_arrivals && ARRIVALS.into_iter().any(is_arrival) => {
             Some("traces of arriving packets (`landbridge-agent monitor --arrivals` shows them)")
         }
-        None if wanted.r#type != 0 => Some("other types than drop, trace, policy-verdict and trace-sock"),
+        None if ![0, LAYER_7].contains(&wanted.r#type) => {
+            Some("other types than drop, trace, policy-verdict, trace-sock and l7")
+        }
         _ => None,
     }
 }
@@ -229,9 +255,10 @@ fn protocol_numbers(name: &str) -> Result<Vec<u8>, InvalidFilter> {
         "icmpv6" => vec![ICMP6],
         "igmp" => vec![IGMP],
         "vrrp" => vec![VRRP],
-        "http" | "dns" | "kafka" => return Err(InvalidFilter::Unsupported("layer 7 protocol")),
+        "dns" => Vec::new(),
+        "http" | "kafka" => return Err(InvalidFilter::Unsupported("layer 7 protocol")),
         _ => {
-            let reason = "use tcp, udp, sctp, icmp, icmpv4, icmpv6, igmp or vrrp";
+            let reason = "use tcp, udp, sctp, icmp, icmpv4, icmpv6, igmp, vrrp or dns";
             return Err(InvalidFilter::value("protocol", name, reason));
         }
     })

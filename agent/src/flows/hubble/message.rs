@@ -10,12 +10,16 @@ use landbridge_api::hubble::flow::{
 };
 use landbridge_bpf_maps::{Direction, EventKind, SocketPoint, TracePoint};
 use landbridge_kvstore_schema::NamespacedName;
+use landbridge_proxy::dns::{Answer, DnsEvent, Question};
 
 use crate::flows::flow::{
     Flow, FlowDetails, FlowEndpoint, ICMP, ICMP6, PacketDetails, SCTP, SocketDetails, TCP, UDP, Verdict,
     is_by_policy,
 };
 use crate::flows::workload::Owner;
+
+/// The type of events of a proxy, in Cilium's monitor.
+pub(crate) const LAYER_7: i32 = 129;
 
 const FIN: u8 = 1;
 const SYN: u8 = 2;
@@ -37,7 +41,7 @@ impl Side {
     pub(crate) fn of(self, flow: &Flow) -> Option<&FlowEndpoint> {
         match (self, &flow.details) {
             (Self::Source, _) => flow.source.as_ref(),
-            (Self::Destination, FlowDetails::Packet(_)) => flow.destination.as_ref(),
+            (Self::Destination, FlowDetails::Packet(_) | FlowDetails::Dns(_)) => flow.destination.as_ref(),
             (Self::Destination, FlowDetails::Socket(socket)) => {
                 flow.destination.as_ref().or(Some(&socket.service))
             }
@@ -71,12 +75,66 @@ pub(crate) fn message(flow: &Flow, node: &NodeRef) -> flow::Flow {
         destination_service: service(flow, Side::Destination).map(service_message),
         traffic_direction: direction(flow).into(),
         summary: summary(flow),
+        source_names: flow.source.iter().filter_map(host).map(str::to_owned).collect(),
+        destination_names: flow.destination.iter().filter_map(host).map(str::to_owned).collect(),
         ..flow::Flow::default()
     };
     match &flow.details {
         FlowDetails::Packet(packet) => with_packet(message, packet),
         FlowDetails::Socket(socket) => with_socket(message, socket),
+        FlowDetails::Dns(event) => with_dns(message, event),
     }
+}
+
+fn with_dns(mut message: flow::Flow, DnsEvent { question, answer, verdict, .. }: &DnsEvent) -> flow::Flow {
+    let kind = if answer.is_some() { flow::L7FlowType::Response } else { flow::L7FlowType::Request };
+    let Answer { code, addresses, aliases, ttl, record_types } = answer.clone().unwrap_or_default();
+    let dns = flow::Dns {
+        query: format!("{}.", question.name),
+        ips: addresses.iter().map(ToString::to_string).collect(),
+        ttl,
+        cnames: aliases.iter().map(|alias| format!("{alias}.")).collect(),
+        observation_source: "proxy".to_owned(),
+        rcode: code.into(),
+        qtypes: vec![Question::type_name(question.record_type)],
+        rrtypes: record_types.into_iter().map(Question::type_name).collect(),
+    };
+    let asked = format!("{} {}", dns.query, dns.qtypes[0]);
+    message.summary = match (answer, code) {
+        (None, _) => format!("DNS Query {asked}"),
+        (_, 0) if addresses.is_empty() => format!("DNS Answer TTL: {ttl} (Proxy {asked})"),
+        (_, 0) => format!("DNS Answer \"{}\" TTL: {ttl} (Proxy {asked})", dns.ips.join(",")),
+        _ => format!("DNS Answer RCode: {} (Proxy {asked})", response_code_name(code)),
+    };
+    if *verdict == landbridge_proxy::dns::Verdict::Denied {
+        message.set_drop_reason_desc(flow::DropReason::PolicyDenied);
+    }
+    message.set_type(FlowType::L7);
+    message.l7 = Some(flow::Layer7 { r#type: kind.into(), dns: Some(dns) });
+    message
+}
+
+/// Returns the words that Hubble has for a response code of DNS.
+pub(crate) const fn response_code_name(code: u8) -> &'static str {
+    match code {
+        0 => "No Error",
+        1 => "Format Error",
+        2 => "Server Failure",
+        3 => "Non-Existent Domain",
+        4 => "Not Implemented",
+        5 => "Query Refused",
+        _ => "Unknown",
+    }
+}
+
+/// Returns the query or the answer that a flow is.
+pub(crate) fn dns(flow: &Flow) -> Option<&DnsEvent> {
+    if let FlowDetails::Dns(event) = &flow.details { Some(event) } else { None }
+}
+
+/// Returns the DNS name of an address outside.
+pub(crate) fn host(endpoint: &FlowEndpoint) -> Option<&str> {
+    if let AddressName::Host(name) = endpoint.name.as_deref()? { Some(name) } else { None }
 }
 
 fn with_packet(mut message: flow::Flow, packet: &PacketDetails) -> flow::Flow {
@@ -122,11 +180,11 @@ fn with_socket(mut message: flow::Flow, socket: &SocketDetails) -> flow::Flow {
     message
 }
 
-/// Returns the details of a packet. `None` for a socket.
+/// Returns the details of a packet. `None` for other flows.
 pub(crate) const fn packet(flow: &Flow) -> Option<&PacketDetails> {
     match &flow.details {
         FlowDetails::Packet(packet) => Some(packet),
-        FlowDetails::Socket(_) => None,
+        FlowDetails::Socket(_) | FlowDetails::Dns(_) => None,
     }
 }
 
@@ -173,13 +231,16 @@ pub(crate) fn event_type(flow: &Flow) -> EventType {
             EventKind::PolicyVerdict | EventKind::Socket => 0,
         },
         FlowDetails::Socket(socket) => socket.point as u8,
+        FlowDetails::Dns(_) => 0,
     };
-    EventType { r#type: flow.kind() as i32, sub_type: sub_type.into() }
+    EventType { r#type: flow.kind().map_or(LAYER_7, |kind| kind as i32), sub_type: sub_type.into() }
 }
 
 /// Whether the packet belongs to the reply direction of its connection. `None` if that is not known.
 pub(crate) fn is_reply(flow: &Flow) -> Option<bool> {
-    let Some(packet) = packet(flow) else { return Some(false) };
+    let Some(packet) = packet(flow) else {
+        return Some(dns(flow).is_some_and(|event| event.answer.is_some()));
+    };
     // Policies decide about packets that open a connection.
     let is_policy_drop = flow.drop_reason.is_some_and(is_by_policy);
     let opens = packet.kind == EventKind::PolicyVerdict || is_policy_drop;

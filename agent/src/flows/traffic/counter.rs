@@ -14,7 +14,8 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::net::{IpAddr, Ipv4Addr};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -59,7 +60,7 @@ pub(super) struct TrafficCounter {
     now: SystemTime,
 }
 
-/// Two addresses that exchange packets. All addresses outside of the mesh are one.
+/// Two addresses that exchange packets. Addresses outside of the mesh are one, unless they have different names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct PairKey {
     source: IpAddr,
@@ -160,6 +161,7 @@ impl TrafficCounter {
         self.now = self.now.max(flow.time);
         match &flow.details {
             FlowDetails::Socket(socket) => self.record_call(flow, socket),
+            FlowDetails::Dns(_) => {}
             FlowDetails::Packet(packet) => match packet.kind {
                 EventKind::Drop => self.record_drop(flow, packet),
                 EventKind::Trace if packet.opens => self.record_connection(flow, packet),
@@ -326,6 +328,11 @@ impl PairKey {
     fn new(source: &FlowEndpoint, destination: &FlowEndpoint, protocol: u8) -> Self {
         let address = |endpoint: &FlowEndpoint| match endpoint.name.as_deref() {
             Some(AddressName::Range(range)) => range.network(),
+            // One for each name, in the range for discarded packets (RFC 6666).
+            Some(AddressName::Host(name)) => Ipv6Addr::from_bits(
+                0x100 << 112 | u128::from(BuildHasherDefault::<DefaultHasher>::new().hash_one(name)),
+            )
+            .into(),
             _ if is_outside(endpoint) => Ipv4Addr::UNSPECIFIED.into(),
             _ => endpoint.address,
         };
@@ -404,7 +411,7 @@ impl Pair {
 fn called(flow: &Flow) -> Option<&FlowEndpoint> {
     match &flow.details {
         FlowDetails::Socket(socket) => Some(&socket.service),
-        FlowDetails::Packet(_) => {
+        FlowDetails::Packet(_) | FlowDetails::Dns(_) => {
             let is_service =
                 |source: &&FlowEndpoint| matches!(source.name.as_deref(), Some(AddressName::Service(_)));
             flow.source.as_ref().filter(is_service)

@@ -9,7 +9,7 @@ use landbridge_agent_mesh::{
 use landbridge_api::trace::destination::Kind;
 use landbridge_api::trace::{self as api, Carrier, DepartRequest, DepartResponse, Packet};
 use landbridge_bpf_maps::Address;
-use landbridge_kvstore_schema::{ClusterName, NamespacedName, ObjectName};
+use landbridge_kvstore_schema::{ClusterName, DnsPattern, NamespacedName, ObjectName};
 use tonic::Status;
 
 use super::manifest::manifest;
@@ -21,13 +21,16 @@ fn invalid(error: impl std::fmt::Display) -> Status {
 /// Parses a request to this cluster.
 pub(super) fn question(request: DepartRequest, own: &ClusterName) -> Result<Question, Status> {
     let DepartRequest { node: _, pod, destination, protocol, port } = request;
-    let api::Destination { cluster, kind } =
+    let api::Destination { cluster, kind, host } =
         destination.ok_or_else(|| invalid("the request has no destination"))?;
     let named = |name: &str| name.parse::<NamespacedName>().map_err(invalid);
     let cluster = (!cluster.is_empty()).then(|| ClusterName::new(&cluster).map_err(invalid)).transpose()?;
     let of_cluster = || cluster.clone().unwrap_or_else(|| own.clone());
     let destination = match kind.ok_or_else(|| invalid("the destination has no name"))? {
-        Kind::Address(address) => Destination::Address(parse_address(&address)?),
+        Kind::Address(address) if host.is_empty() => Destination::Address(parse_address(&address)?),
+        Kind::Address(address) => {
+            Destination::Host(DnsPattern::try_from(host).map_err(invalid)?.into(), parse_address(&address)?)
+        }
         Kind::Pod(pod) => Destination::Pod { cluster: of_cluster(), pod: named(&pod)? },
         Kind::Node(node) => Destination::Node(NodeRef {
             cluster: of_cluster(),
@@ -142,7 +145,8 @@ mod tests {
     #[test]
     fn invalid_requests_name_the_value() {
         let own = ClusterName::new("a").unwrap();
-        let to = |kind| Some(api::Destination { cluster: String::new(), kind: Some(kind) });
+        let to =
+            |kind| Some(api::Destination { cluster: String::new(), kind: Some(kind), host: String::new() });
         let request =
             |destination| DepartRequest { destination, protocol: 6, port: 80, ..DepartRequest::default() };
         let valid = request(to(Kind::Pod("shop/db".to_owned())));

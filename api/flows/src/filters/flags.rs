@@ -116,6 +116,16 @@ fn side_flags() -> Vec<Flag> {
             },
         ),
         side(
+            ["fqdn", "from-fqdn", "to-fqdn"],
+            None,
+            "PATTERN",
+            "a DNS name, such as *.example.com. Only pods with rules for DNS have names in their flows",
+            Condition::Side {
+                source: |filter, value| text(&mut filter.source_fqdn, value),
+                destination: |filter, value| text(&mut filter.destination_fqdn, value),
+            },
+        ),
+        side(
             ["port", "from-port", "to-port"],
             None,
             "NUMBER",
@@ -144,7 +154,7 @@ fn flow_flags() -> Vec<Flag> {
         flow(
             "protocol",
             "NAME",
-            "Show flows of a protocol: tcp, udp, icmp, icmpv6, sctp",
+            "Show flows of a protocol: tcp, udp, icmp, icmpv6, sctp, dns",
             |filter, value| text(&mut filter.protocol, value),
         ),
         flow("verdict", "VERDICT", "Show FORWARDED, DROPPED, AUDIT or TRANSLATED flows", |filter, value| {
@@ -232,7 +242,7 @@ fn switches() -> Vec<Flag> {
     ]
 }
 
-const TYPE_HELP: &str = "Show drop, trace, policy-verdict or trace-sock events, or those of one point such as \
+const TYPE_HELP: &str = "Show drop, trace, policy-verdict, trace-sock or l7 events, or those of one point such as \
                          trace:to-endpoint";
 
 const fn side(
@@ -326,7 +336,8 @@ fn event_type(value: &str) -> Result<EventTypeFilter, String> {
         "trace" => 4,
         "policy-verdict" => 5,
         "trace-sock" => 7,
-        _ => return Err("use drop, trace, policy-verdict or trace-sock".to_owned()),
+        "l7" => 129,
+        _ => return Err("use drop, trace, policy-verdict, trace-sock or l7".to_owned()),
     };
     let sub_type = sub_type.map(|sub_type| {
         let point = TRACE_POINTS.iter().find(|(_, name)| r#type == 4 && *name == sub_type);

@@ -1,4 +1,4 @@
-//! Finds rules that another rule makes superfluous.
+//! Finds rules that another rule makes superfluous, and those that lack one for DNS.
 //!
 //! It compares what rules say, not which pods exist now. A rule may be covered by several others together, one for each of its
 //! peers; a port or peer that only several others cover together is not found.
@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use landbridge_api::checks;
 use landbridge_kvstore_schema::{
-    Entity, IpPrefix, LabelExpression, LabelOperator, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
+    DnsPattern, DnsRule, Entity, IpPrefix, LabelExpression, LabelOperator, PolicyPeer, PolicyPort,
+    PolicyRule, Protocol, Selector,
 };
 
 use super::Finding;
@@ -56,6 +57,27 @@ impl Coverage {
             for one in rules {
                 let Some(policy) = one.policy else { continue };
                 let own = one.at;
+                let dns = rules
+                    .iter()
+                    .chain(for_all.into_iter().flatten())
+                    .filter(|other| other.may_share_pods(one));
+                let dns = dns.flat_map(|other| &other.rule.rules).filter_map(|rule| rule.dns.as_ref());
+                let of_namespaces = self
+                    .rules
+                    .iter()
+                    .filter(|(key, _)| namespace.is_none() && key.0.is_some())
+                    .flat_map(|(_, rules)| rules);
+                let dns = dns.chain(
+                    of_namespaces.flat_map(|other| &other.rule.rules).filter_map(|rule| rule.dns.as_ref()),
+                );
+                if let Some(message) = one.lacks_dns(&dns.collect::<Vec<_>>()) {
+                    findings.push(Finding {
+                        policy,
+                        path: one.rule.path.clone(),
+                        check: &checks::POLICY_NAMES,
+                        message,
+                    });
+                }
                 let others =
                     || rules.iter().chain(for_all.into_iter().flatten()).filter(move |other| other.at != own);
                 if let Some(message) = one.superfluous_because_of(others) {
@@ -73,6 +95,47 @@ impl Coverage {
 }
 
 impl Candidate {
+    /// False if the two want different values for a label.
+    fn may_share_pods(&self, other: &Self) -> bool {
+        let excludes = |one: &LabelExpression, other: &LabelExpression| {
+            one.key.key == other.key.key
+                && [one.operator, other.operator] == [LabelOperator::In; 2]
+                && !one.values.iter().any(|value| other.values.contains(value))
+        };
+        !self
+            .subject
+            .expressions
+            .iter()
+            .any(|one| other.subject.expressions.iter().any(|other| excludes(one, other)))
+    }
+
+    /// Says why the pods cannot learn the addresses of a name in `toFQDNs`. `dns` are their rules for that.
+    fn lacks_dns(&self, dns: &[&DnsRule]) -> Option<String> {
+        // Two patterns have a name in common only if the suffix of one ends with that of the other.
+        let overlap = |wanted: &DnsPattern, allowed: &DnsPattern| match (
+            wanted.as_str().contains('*'),
+            allowed.as_str().contains('*'),
+        ) {
+            (false, _) => allowed.matches(wanted.as_str()),
+            (true, false) => wanted.matches(allowed.as_str()),
+            (true, true) => {
+                wanted.suffix().ends_with(allowed.suffix()) || allowed.suffix().ends_with(wanted.suffix())
+            }
+        };
+        self.rule.rules.iter().flat_map(|rule| &rule.names).find_map(|name| {
+            let allowing = dns.iter().filter(|rule| rule.names.iter().any(|allowed| overlap(name, allowed)));
+            let protocols: Vec<_> = allowing.flat_map(|rule| &rule.ports).map(|port| port.protocol).collect();
+            if protocols.is_empty() {
+                return Some(format!(
+                    "toFQDNs allows nothing for {name}, because no rules.dns of these pods allows the query"
+                ));
+            }
+            protocols.iter().all(|protocol| *protocol == Protocol::Udp).then(|| {
+                format!("rules.dns allows {name} only over UDP, but large answers need TCP: use protocol ANY")
+            })
+        })
+    }
+
     fn superfluous_because_of<'a, I: Iterator<Item = &'a Self>>(
         &self,
         others: impl Fn() -> I,
@@ -125,7 +188,7 @@ impl Candidate {
 /// Returns a rule for each of its peers.
 fn single_peers(rule: &PolicyRule) -> Vec<PolicyRule> {
     match rule.own_peers() {
-        Some(peers) if rule.services.is_empty() => {
+        Some(peers) if rule.services.is_empty() && rule.names.is_empty() && rule.references.is_empty() => {
             peers.iter().map(|peer| PolicyRule { peers: Some(vec![peer.clone()]), ..rule.clone() }).collect()
         }
         _ => vec![rule.clone()],
@@ -163,6 +226,13 @@ fn peers_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
     if wide.peers.is_none() && wide.services.is_empty() {
         return true;
     }
+    if !narrow.references.is_empty() {
+        return narrow.peers == wide.peers
+            && narrow.references.iter().all(|reference| wide.references.contains(reference));
+    }
+    if !narrow.names.is_empty() {
+        return narrow.names.iter().all(|name| wide.names.contains(name));
+    }
     if !narrow.services.is_empty() {
         return narrow.services.iter().all(|service| wide.services.contains(service));
     }
@@ -192,6 +262,13 @@ pub(super) fn contains(range: &IpPrefix, inner: &IpPrefix) -> bool {
 }
 
 fn ports_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
+    // Also where all queries are allowed, a rule for DNS lets the node see the answers.
+    if narrow.dns.is_some() && !wide.deny {
+        return wide.dns == narrow.dns;
+    }
+    if narrow.dns.is_some() {
+        return wide.ports.is_none();
+    }
     if wide.ports.is_none() && wide.port_names.is_empty() && wide.icmp_types.is_empty() {
         return true;
     }

@@ -164,3 +164,25 @@ fn an_unreadable_policy_is_reported() {
     let found = findings(&policy, "");
     assert!(found.len() == 1 && found[0].starts_with("M0601"), "{found:?}");
 }
+
+#[test]
+fn names_need_a_rule_for_dns_that_allows_them() {
+    let names = cilium(
+        "names",
+        &format!(
+            "{{endpointSelector: {}, egress: [{{toFQDNs: [{{matchName: a.x.io}}]}}]}}",
+            selecting("web")
+        ),
+    );
+    let dns = |app: &str, protocol: &str, pattern: &str| {
+        let ports = format!(
+            "[{{ports: [{{port: '53', protocol: {protocol}}}], rules: {{dns: [{{matchPattern: '{pattern}'}}]}}}}]"
+        );
+        cilium("dns", &format!("{{endpointSelector: {}, egress: [{{toPorts: {ports}}}]}}", selecting(app)))
+    };
+    for other in [String::new(), dns("db", "ANY", "*"), dns("web", "ANY", "*.y.io")] {
+        only(&format!("{names}{other}"), "M0607", "allows nothing for a.x.io");
+    }
+    only(&format!("{names}{}", dns("web", "UDP", "*")), "M0607", "only over UDP");
+    assert_eq!(findings(&names, &dns("web", "ANY", "*.x.io")), [""; 0]);
+}

@@ -54,9 +54,17 @@ impl WrittenRule {
     /// Whether an empty list keeps the rule from matching any traffic. A rule without lists has the same effect, but it is the
     /// usual way to deny everything.
     pub(super) fn matches_nothing(&self) -> bool {
-        let has_no_peer = |rule: &PolicyRule| rule.own_peers() == Some(&[]) && rule.services.is_empty();
+        let has_no_peer = |rule: &PolicyRule| {
+            rule.own_peers() == Some(&[])
+                && rule.services.is_empty()
+                && rule.names.is_empty()
+                && rule.references.is_empty()
+        };
         let has_no_port = |rule: &PolicyRule| {
-            rule.own_ports() == Some(&[]) && rule.port_names.is_empty() && rule.icmp_types.is_empty()
+            rule.own_ports() == Some(&[])
+                && rule.port_names.is_empty()
+                && rule.icmp_types.is_empty()
+                && rule.dns.is_none()
         };
         !self.rules.is_empty() && self.rules.iter().all(|rule| has_no_peer(rule) || has_no_port(rule))
     }

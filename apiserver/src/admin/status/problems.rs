@@ -103,6 +103,12 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
                  agent's log"
             ));
         }
+        if report.proxy == landbridge_kvstore_schema::ProxyState::Stopped {
+            problems.push(&checks::PROXY, format!(
+                "node {node}: the proxy does not run, so that rules for DNS and toFQDNs allow no new names; see the logs of \
+                 landbridge-proxy and of the agent"
+            ));
+        }
         if report.policy_audit_mode {
             problems.push(&checks::AUDIT_MODE, format!(
                 "node {node}: policies are in audit mode (--policy-audit-mode), {} violations were reported \

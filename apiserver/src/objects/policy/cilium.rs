@@ -1,6 +1,6 @@
 //! Parses `CiliumNetworkPolicy` and `CiliumClusterwideNetworkPolicy`, `cilium.io/v2`.
 //!
-//! A rule with an unsupported field (layer 7 rules, `toFQDNs`, …) allows nothing, or denies everything if it
+//! A rule with an unsupported field (rules for HTTP, …) allows nothing, or denies everything if it
 //! is a deny rule. The entity `kube-apiserver` stands for the backends of the service `default/kubernetes`.
 //!
 //! Rules have the same meaning as in Cilium (`pkg/policy/api` and `pkg/policy/rule.go`): a rule without peers
@@ -8,13 +8,19 @@
 //! peer.
 
 mod addresses;
+#[cfg(test)]
+mod crds;
 mod icmp;
+mod names;
 mod ports;
+
+use std::cell::RefCell;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use landbridge_kvstore_schema::{
-    LabelKey, ObjectName, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
+    CLUSTER_LABEL, LabelKey, ObjectName, PeerReference, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
 };
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
@@ -29,6 +35,7 @@ use crate::objects::fields::addresses;
 use addresses::CidrRule;
 pub(super) use addresses::address_range;
 use icmp::icmp_types;
+use names::names;
 use ports::ports;
 
 #[derive(Deserialize)]
@@ -45,21 +52,29 @@ struct CiliumPolicy {
     _status: Option<IgnoredAny>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Rule {
     endpoint_selector: Option<LabelSelector>,
+    #[schemars(skip)]
     node_selector: Option<IgnoredAny>,
+    #[schemars(with = "Option<Vec<IngressRule>>")]
     ingress: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<IngressRule>>")]
     ingress_deny: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<EgressRule>>")]
     egress: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<EgressRule>>")]
     egress_deny: Option<Vec<Value>>,
     enable_default_deny: Option<DefaultDeny>,
     #[serde(rename = "labels")]
+    #[schemars(skip)]
     _labels: Option<IgnoredAny>,
     #[serde(rename = "description")]
+    #[schemars(skip)]
     _description: Option<IgnoredAny>,
     #[serde(rename = "log")]
+    #[schemars(skip)]
     _log: Option<IgnoredAny>,
 }
 
@@ -70,47 +85,76 @@ struct Subject {
     endpoint_selector: Option<LabelSelector>,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct DefaultDeny {
     ingress: Option<bool>,
     egress: Option<bool>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct IngressRule {
+    #[schemars(with = "Option<Vec<LabelSelector>>")]
     from_endpoints: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<String>>")]
     from_entities: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<LabelSelector>>")]
+    from_nodes: Option<Vec<Value>>,
     #[serde(rename = "fromCIDR")]
+    #[schemars(with = "Option<Vec<String>>")]
     from_cidr: Option<Vec<Value>>,
     #[serde(rename = "fromCIDRSet")]
+    #[schemars(with = "Option<Vec<CidrRule>>")]
     from_cidr_set: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<ports::PortRule>>")]
     to_ports: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<icmp::IcmpRule>>")]
     icmps: Option<Vec<Value>>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct EgressRule {
+    #[schemars(with = "Option<Vec<LabelSelector>>")]
     to_endpoints: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<String>>")]
     to_entities: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<LabelSelector>>")]
+    to_nodes: Option<Vec<Value>>,
     #[serde(rename = "toCIDR")]
+    #[schemars(with = "Option<Vec<String>>")]
     to_cidr: Option<Vec<Value>>,
     #[serde(rename = "toCIDRSet")]
+    #[schemars(with = "Option<Vec<CidrRule>>")]
     to_cidr_set: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<ServiceRule>>")]
     to_services: Option<Vec<Value>>,
+    #[serde(rename = "toFQDNs")]
+    #[schemars(with = "Option<Vec<names::NameSelector>>")]
+    to_fqdns: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<ports::PortRule>>")]
     to_ports: Option<Vec<Value>>,
+    #[schemars(with = "Option<Vec<icmp::IcmpRule>>")]
     icmps: Option<Vec<Value>>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct ServiceRule {
-    k8s_service: K8sService,
+    k8s_service: Option<K8sService>,
+    k8s_service_selector: Option<K8sServiceSelector>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct K8sServiceSelector {
+    selector: LabelSelector,
+    #[serde(default)]
+    namespace: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct K8sService {
     service_name: String,
@@ -122,9 +166,11 @@ struct K8sService {
 struct DirectionRule {
     endpoints: (&'static str, Option<Vec<Value>>),
     entities: (&'static str, Option<Vec<Value>>),
+    nodes: (&'static str, Option<Vec<Value>>),
     cidr: (&'static str, Option<Vec<Value>>),
     cidr_set: (&'static str, Option<Vec<Value>>),
     services: (&'static str, Option<Vec<Value>>),
+    names: (&'static str, Option<Vec<Value>>),
     to_ports: Option<Vec<Value>>,
     icmps: Option<Vec<Value>>,
 }
@@ -133,6 +179,9 @@ struct DirectionRule {
 enum RulePeer {
     Peer(PolicyPeer),
     Service(ServiceName),
+    Reference(PeerReference),
+    /// An entity without members, with the reason if its author may expect some.
+    Nothing(Option<FieldError>),
 }
 
 impl From<IngressRule> for DirectionRule {
@@ -140,9 +189,11 @@ impl From<IngressRule> for DirectionRule {
         Self {
             endpoints: ("fromEndpoints", rule.from_endpoints),
             entities: ("fromEntities", rule.from_entities),
+            nodes: ("fromNodes", rule.from_nodes),
             cidr: ("fromCIDR", rule.from_cidr),
             cidr_set: ("fromCIDRSet", rule.from_cidr_set),
             services: ("fromServices", None),
+            names: ("fromFQDNs", None),
             to_ports: rule.to_ports,
             icmps: rule.icmps,
         }
@@ -154,9 +205,11 @@ impl From<EgressRule> for DirectionRule {
         Self {
             endpoints: ("toEndpoints", rule.to_endpoints),
             entities: ("toEntities", rule.to_entities),
+            nodes: ("toNodes", rule.to_nodes),
             cidr: ("toCIDR", rule.to_cidr),
             cidr_set: ("toCIDRSet", rule.to_cidr_set),
             services: ("toServices", rule.to_services),
+            names: ("toFQDNs", rule.to_fqdns),
             to_ports: rule.to_ports,
             icmps: rule.icmps,
         }
@@ -333,7 +386,15 @@ impl DirectionRule {
         deny: bool,
         warnings: &mut Warnings,
     ) -> Result<Vec<PolicyRule>, FieldError> {
-        let lists = [&self.endpoints, &self.entities, &self.cidr, &self.cidr_set, &self.services];
+        let lists = [
+            &self.endpoints,
+            &self.entities,
+            &self.nodes,
+            &self.cidr,
+            &self.cidr_set,
+            &self.services,
+            &self.names,
+        ];
         let mut used = lists.iter().filter(|(_, list)| list.as_ref().is_some_and(|list| !list.is_empty()));
         if let (Some((one, _)), Some((other, _))) = (used.next(), used.next()) {
             // As in Cilium (`IngressCommonRule.sanitize`): it is unclear if the author means both, or either.
@@ -341,27 +402,46 @@ impl DirectionRule {
             return Err(path.field(other).error(message));
         }
         let names_peers = lists.iter().any(|(_, list)| list.is_some());
-        let (mut peers, mut services) = (Vec::new(), Vec::new());
-        let readers = [read_pods, read_entity, read_cidr, read_cidr_set, read_service];
+        let (mut peers, mut services, mut references) = (Vec::new(), Vec::new(), Vec::new());
+        let readers = [read_pods, read_entity, read_nodes, read_cidr, read_cidr_set, read_service];
         for (list, read) in lists.into_iter().zip(readers) {
             let (field, list) = (list.0, list.1.as_deref().unwrap_or_default());
             for peer in read_list(&path.field(field), list, deny, warnings, read)? {
                 match peer {
                     RulePeer::Peer(peer) => peers.push(peer),
                     RulePeer::Service(service) => services.push(service),
+                    RulePeer::Reference(reference) => references.push(reference),
+                    RulePeer::Nothing(reason) => warnings.extend(reason),
                 }
             }
         }
+        let is_egress = self.services.0 == "toServices";
+        let of_names = path.field(self.names.0);
+        if deny && self.names.1.is_some() {
+            return Err(
+                of_names.error("names cannot be denied, use rules.dns to limit what pods may ask for")
+            );
+        }
+        let names = names(&of_names, self.names.1.as_deref().unwrap_or_default(), warnings);
         let [to_ports, icmps] = [self.to_ports, self.icmps].map(Option::unwrap_or_default);
         if !to_ports.is_empty() && !icmps.is_empty() {
             return Err(path
                 .field("icmps")
                 .error("icmps cannot be combined with toPorts, use a rule for each"));
         }
+        let of_dns = RefCell::new(Warnings::new());
+        let ports =
+            |path: &FieldPath, rule: &Value| ports(path, rule, is_egress && !deny, &mut of_dns.borrow_mut());
         let mut found = read_list(&path.field("toPorts"), &to_ports, deny, warnings, ports)?;
+        warnings.extend(of_dns.into_inner());
+        if !names.is_empty() && found.iter().flatten().any(|port| matches!(port, RulePort::Dns(_))) {
+            return Err(
+                of_names.error("toFQDNs cannot be combined with rules.dns, use a rule for the DNS server")
+            );
+        }
         found.extend(read_list(&path.field("icmps"), &icmps, deny, warnings, icmp_types)?);
         let has_names = found.iter().flatten().any(|port| matches!(port, RulePort::Name(_)));
-        if deny && self.services.0 == "toServices" && has_names {
+        if deny && is_egress && has_names {
             // The rule would miss new pods, and those of clusters that publish no names.
             return Err(path
                 .field("toPorts")
@@ -378,8 +458,8 @@ impl DirectionRule {
             // As [`PolicyRule`] asks for.
             rules.push(PolicyRule { peers: (!deny).then(Vec::new), services, ..rule.clone() });
         }
-        if rules.is_empty() || !peers.is_empty() {
-            rules.push(PolicyRule { peers: names_peers.then_some(peers), ..rule });
+        if rules.is_empty() || !peers.is_empty() || !references.is_empty() {
+            rules.push(PolicyRule { peers: names_peers.then_some(peers), names, references, ..rule });
         }
         Ok(rules.into_iter().flat_map(|rule| with_ports(rule, ports.clone())).collect())
     }
@@ -391,10 +471,27 @@ fn read_pods(path: &FieldPath, selector: &Value) -> Result<RulePeer, FieldError>
 }
 
 fn read_entity(path: &FieldPath, entity: &Value) -> Result<RulePeer, FieldError> {
-    if entity == "kube-apiserver" {
-        return service(path, "default", "kubernetes");
+    match entity.as_str() {
+        Some("kube-apiserver") => service(path, "default", "kubernetes"),
+        Some("world-ipv4") => read_cidr(path, &"0.0.0.0/0".into()),
+        Some("world-ipv6") => read_cidr(path, &"::/0".into()),
+        Some("ingress") => Ok(RulePeer::Nothing(Some(
+            path.error("the entity ingress selects nothing, because there are no Gateways yet"),
+        ))),
+        // Each pod has its identity before it has a network, and probes end at nodes.
+        Some("none" | "init" | "unmanaged" | "health") => Ok(RulePeer::Nothing(None)),
+        _ => parse(path, entity).map(PolicyPeer::Entity).map(RulePeer::Peer),
     }
-    parse(path, entity).map(PolicyPeer::Entity).map(RulePeer::Peer)
+}
+
+fn read_nodes(path: &FieldPath, selector: &Value) -> Result<RulePeer, FieldError> {
+    let selector = read_selector(path, &parse(path, selector)?)?;
+    if selector.expressions.iter().any(|expression| expression.key.key == CLUSTER_LABEL) {
+        return Err(
+            path.error("nodes of other clusters cannot be selected by labels, use the entity remote-node")
+        );
+    }
+    Ok(RulePeer::Reference(PeerReference::Nodes(selector)))
 }
 
 fn read_cidr(path: &FieldPath, cidr: &Value) -> Result<RulePeer, FieldError> {
@@ -403,12 +500,29 @@ fn read_cidr(path: &FieldPath, cidr: &Value) -> Result<RulePeer, FieldError> {
 }
 
 fn read_cidr_set(path: &FieldPath, rule: &Value) -> Result<RulePeer, FieldError> {
-    parse::<CidrRule>(path, rule)?.read(path).map(RulePeer::Peer)
+    parse::<CidrRule>(path, rule)?.read(path)
 }
 
 fn read_service(path: &FieldPath, rule: &Value) -> Result<RulePeer, FieldError> {
-    let ServiceRule { k8s_service: K8sService { service_name, namespace } } = parse(path, rule)?;
-    service(&path.field("k8sService"), &namespace, &service_name)
+    match parse(path, rule)? {
+        ServiceRule {
+            k8s_service: Some(K8sService { service_name, namespace }),
+            k8s_service_selector: None,
+        } => service(&path.field("k8sService"), &namespace, &service_name),
+        ServiceRule {
+            k8s_service: None,
+            k8s_service_selector: Some(K8sServiceSelector { selector, namespace }),
+        } => {
+            let path = path.field("k8sServiceSelector");
+            let namespace = (!namespace.is_empty()).then(|| ObjectName::new(&namespace)).transpose();
+            let namespace = namespace.map_err(|error| path.error(error.to_string()))?;
+            Ok(RulePeer::Reference(PeerReference::Services(
+                read_selector(&path.field("selector"), &selector)?,
+                namespace,
+            )))
+        }
+        _ => Err(path.error("use either k8sService or k8sServiceSelector")),
+    }
 }
 
 /// Without a namespace, it stands for the services with this name in all namespaces (Cilium `serviceRefMatches`).

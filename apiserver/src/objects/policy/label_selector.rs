@@ -9,14 +9,14 @@ use crate::objects::{FieldError, FieldPath};
 
 /// Kubernetes' `LabelSelector`. Unknown fields are refused: without a misspelt field, the selector would
 /// select everything.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct LabelSelector {
     pub(super) match_labels: Option<BTreeMap<String, String>>,
     match_expressions: Option<Vec<Requirement>>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Requirement {
     key: String,

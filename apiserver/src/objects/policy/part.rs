@@ -3,15 +3,34 @@
 //! - Without an unreadable part, an allow rule allows less.
 //! - Without an unreadable part, a deny rule would deny less. So it denies everything instead.
 
-use landbridge_kvstore_schema::{IcmpType, PolicyPort, PolicyRule, PortName, Protocol};
+use landbridge_kvstore_schema::{DnsPattern, DnsRule, IcmpType, PolicyPort, PolicyRule, PortName, Protocol};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_path_to_error::Segment;
 
 use crate::objects::{FieldError, FieldPath, Warnings};
 
+/// Fields of Cilium's policies that are no typing mistakes.
+const NOT_SUPPORTED: [&str; 12] = [
+    "authentication",
+    "fromGroups",
+    "fromRequires",
+    "http",
+    "kafka",
+    "l7proto",
+    "listener",
+    "originatingTLS",
+    "serverNames",
+    "terminatingTLS",
+    "toGroups",
+    "toRequires",
+];
+
 /// Parses the value of a field. An error names the innermost invalid field.
-pub(super) fn parse<T: DeserializeOwned>(path: &FieldPath, value: &Value) -> Result<T, FieldError> {
+pub(in crate::objects) fn parse<T: DeserializeOwned>(
+    path: &FieldPath,
+    value: &Value,
+) -> Result<T, FieldError> {
     serde_path_to_error::deserialize(value).map_err(|error| {
         let path = error.path().iter().fold(path.clone(), |path, segment| match segment {
             Segment::Map { key } => path.field(key),
@@ -19,7 +38,10 @@ pub(super) fn parse<T: DeserializeOwned>(path: &FieldPath, value: &Value) -> Res
             Segment::Enum { variant } => path.field(variant),
             Segment::Unknown => path,
         });
-        path.error(error.inner().to_string())
+        let message = error.inner().to_string();
+        let missing =
+            NOT_SUPPORTED.iter().find(|field| message.starts_with(&format!("unknown field `{field}`")));
+        path.error(missing.map_or(message, |field| format!("{field} is not supported yet")))
     })
 }
 
@@ -52,6 +74,7 @@ pub(super) enum RulePort {
     Numbers(PolicyPort),
     Name(PortName),
     Icmp(IcmpType),
+    Dns(DnsRule),
 }
 
 impl RulePort {
@@ -77,19 +100,25 @@ impl RulePort {
 pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<PolicyRule> {
     let Some(ports) = ports else { return vec![rule] };
     let (mut numbers, mut port_names, mut icmp_types) = (Vec::new(), Vec::new(), Vec::new());
+    let mut for_dns = Vec::new();
     for port in ports {
         match port {
+            RulePort::Dns(dns) => {
+                let ports =
+                    if dns.names.iter().any(DnsPattern::is_all) { dns.ports.clone() } else { Vec::new() };
+                for_dns.push(PolicyRule { ports: Some(ports), dns: Some(dns), ..rule.clone() });
+            }
             RulePort::Numbers(port) => numbers.push(port),
             RulePort::Name(name) => port_names.push(name),
             RulePort::Icmp(icmp) => icmp_types.push(icmp),
         }
     }
     let has_others = !port_names.is_empty() || !icmp_types.is_empty();
-    let by_number =
-        (!numbers.is_empty() || !has_others).then(|| PolicyRule { ports: Some(numbers), ..rule.clone() });
+    let by_number = (!numbers.is_empty() || !has_others && for_dns.is_empty())
+        .then(|| PolicyRule { ports: Some(numbers), ..rule.clone() });
     let ports = (!rule.deny).then(Vec::new);
     let others = has_others.then_some(PolicyRule { ports, port_names, icmp_types, ..rule });
-    by_number.into_iter().chain(others).collect()
+    by_number.into_iter().chain(others).chain(for_dns).collect()
 }
 
 /// Adds to an error what the policy does instead.

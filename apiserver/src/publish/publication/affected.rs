@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
-use landbridge_kvstore_schema::ObjectName;
+use landbridge_kvstore_schema::{ObjectName, PeerReference};
 
 use super::Subject;
 use crate::objects::{Node, Objects, in_namespace};
+use crate::publish::references::references;
 
 /// Returns the object before and after a change.
 pub(super) fn sides<'a, K, T>(
@@ -66,5 +67,27 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
     for (old, new) in before.policies.diff(&after.policies).map(|change| sides(&change)) {
         affected.extend(old.or(new).map(|policy| Subject::Policy(policy.name.clone())));
     }
+    affected.extend(referring_policies(before, after));
     affected
+}
+
+/// Returns the policies whose references may select something else now.
+fn referring_policies<'a>(before: &Objects, after: &'a Objects) -> impl Iterator<Item = Subject> + use<'a> {
+    let of_services = before
+        .services
+        .diff(&after.services)
+        .map(|change| sides(&change))
+        .any(|(old, new)| old.map(|service| &service.labels) != new.map(|service| &service.labels));
+    let (of_nodes, of_groups) = (
+        before.nodes.diff(&after.nodes).next().is_some(),
+        before.cidr_groups.diff(&after.cidr_groups).next().is_some(),
+    );
+    let has_changed = move |reference: &PeerReference| match reference {
+        PeerReference::Services(..) => of_services,
+        PeerReference::CidrGroup(..) | PeerReference::CidrGroups(..) => of_groups,
+        PeerReference::Nodes(_) => of_nodes,
+    };
+    let policies = after.policies.values().take_while(move |_| of_services || of_nodes || of_groups);
+    let policies = policies.filter(move |policy| policy.rules.iter().flat_map(references).any(has_changed));
+    policies.map(|policy| Subject::Policy(policy.name.clone()))
 }

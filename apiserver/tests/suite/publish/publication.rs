@@ -452,3 +452,44 @@ fn the_publisher_owns_only_its_keys() {
     let found: BTreeMap<_, _> = ours.keys().map(|key| (*key, is_own(key))).collect();
     assert_eq!(found, ours);
 }
+
+#[test]
+fn policies_follow_the_groups_services_and_nodes_that_they_select() {
+    let text = |label: &str, cidr: &str| {
+        let labels = format!("labels: {{tier: {label}}}");
+        format!(
+            "{{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {{name: p, namespace: shop}}, spec: {{endpointSelector: {{}}, egress: [\
+             {{toServices: [{{k8sServiceSelector: {{selector: {{matchLabels: {{tier: x}}}}}}}}]}}, {{toNodes: [{{matchLabels: {{tier: x}}}}]}}, \
+             {{toCIDRSet: [{{cidrGroupSelector: {{matchLabels: {{tier: x}}}}, except: [192.0.2.1/32, 10.0.0.0/8]}}]}}], \
+             egressDeny: [{{toCIDRSet: [{{cidrGroupRef: g}}]}}]}}}}\n---\n\
+             {{apiVersion: cilium.io/v2alpha1, kind: CiliumCIDRGroup, metadata: {{name: g, {labels}}}, spec: {{externalCIDRs: [{cidr}, 10.1.0.0/16]}}}}\n---\n\
+             {{apiVersion: v1, kind: Service, metadata: {{name: web, namespace: other, {labels}}}, spec: {{ports: [{{port: 80}}]}}}}\n---\n\
+             {{apiVersion: v1, kind: Node, metadata: {{name: n1, {labels}}}, status: {{addresses: [{{type: InternalIP, address: 172.30.1.1}}]}}}}"
+        )
+    };
+    let (mut content, mut publication) = (Content::new(), restarted(&Content::new()));
+    let mut egress = |text: String| {
+        publication.set_objects(objects(&text), Allocations::default());
+        apply(&mut content, all_writes(&mut publication));
+        serde_json::from_slice::<Value>(&content["landbridge/local/policies/shop/p"]).unwrap()["egress"]
+            .clone()
+    };
+    let rules = egress(text("x", "192.0.2.0/24"));
+    assert_eq!(rules[0]["services"], json!([{"namespace": "other", "name": "web"}]));
+    assert_eq!(
+        rules[1]["peers"][0],
+        json!({"addresses": {"range": "172.30.1.1/32", "except": [], "mesh": true}})
+    );
+    assert_eq!(
+        rules[2]["peers"],
+        json!([{"addresses": {"range": "192.0.2.0/24", "except": ["192.0.2.1/32"]}}])
+    );
+    let rules = egress(text("z", "198.51.100.0/24"));
+    assert!(
+        rules.as_array().unwrap()[..3]
+            .iter()
+            .all(|rule| *rule == json!({"deny": false, "peers": [], "ports": null})),
+        "{rules}"
+    );
+    assert_eq!(rules[3]["peers"][0]["addresses"]["range"], "198.51.100.0/24");
+}

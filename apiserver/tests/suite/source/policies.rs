@@ -82,17 +82,36 @@ fn policies_for_reserved_labels_apply_to_no_pods() {
     assert_eq!(checked(negative), (vec![1], 0));
 }
 
-/// Cilium sees DNS requests only with such a rule, so that most policies have it.
+/// Agents that do not know such rules see a rule for the port only if it allows all names.
 #[test]
-fn a_rule_that_allows_all_dns_requests_is_one_for_the_port() {
+fn rules_for_dns_and_for_names_are_parsed() {
     let dns = |pattern: &str| {
-        format!(
+        cilium(&format!(
             "endpointSelector: {{}}\negress:\n- toPorts:\n  - ports: [{{port: \"53\"}}]\n    rules: {{dns: \
              [{{matchPattern: \"{pattern}\"}}]}}"
-        )
+        ))
     };
-    assert!(rule(&cilium(&dns("*"))).contains(r#""port":53"#));
-    assert!(rule_with_problem(&cilium(&dns("*.example")), "11:7", "layer 7").ends_with(r#""ports":[]}]}"#));
+    assert!(rule(&dns("*")).contains(r#""ports":[{"protocol":"ANY","port":53}],"dns":"#));
+    let restricted = r#""ports":[],"dns":{"ports":[{"protocol":"ANY","port":53}],"names":["*.example"]}"#;
+    assert!(rule(&dns("*.Example.")).contains(restricted));
+    assert!(rule_with_problem(&dns("a b"), "11:36", "invalid DNS name").contains(r#""names":[]"#));
+    let names = cilium("endpointSelector: {}\negress:\n- toFQDNs:\n  - matchNames: [a.io, b.io]");
+    assert!(
+        rule_with_problem(&names, "10:7", "not with Cilium")
+            .contains(r#""peers":[],"ports":null,"names":["a.io","b.io"]"#)
+    );
+}
+
+#[test]
+fn long_comments_empty_icmp_rules_and_entities_without_members_are_valid() {
+    let comments = "# a line\n".repeat(40);
+    let spec = format!(
+        "endpointSelector: {{}}\ningress:\n{comments}- icmps: [{{}}]\n{comments}- fromEntities: [init, unmanaged, health, none]"
+    );
+    assert!(
+        rule(&cilium(&spec))
+            .contains(r#"[{"deny":false,"peers":null,"ports":[]},{"deny":false,"peers":[],"ports":null}]"#)
+    );
 }
 
 /// As Kubernetes and Cilium, Landbridge isolates the pods that a policy selects. What it cannot evaluate is
@@ -102,16 +121,16 @@ fn a_part_that_cannot_be_evaluated_fails_closed() {
     let nothing = r#"{"subject":[],"ingress":[],"egress":null}"#;
     let cases = [
         (
-            "egress:\n- toFQDNs:\n  - matchName: x.example",
+            "egress:\n- toGroups:\n  - aws: {}",
             "9:5",
-            "toFQDNs",
+            "toGroups is not supported yet",
             r#"{"subject":[],"ingress":null,"egress":[]}"#,
         ),
         (
             "ingress:\n- toPorts:\n  - ports: [{port: \"80\"}]\n    rules: {http: [{path: /}]}\n  - ports: \
              [{port: \"81\"}]",
-            "11:7",
-            "rules",
+            "11:15",
+            "http is not supported yet",
             r#"{"subject":[],"ingress":[{"deny":false,"peers":null,"ports":[{"protocol":"ANY","port":81}]}],"egress":null}"#,
         ),
         (
@@ -151,7 +170,7 @@ fn a_part_that_cannot_be_evaluated_fails_closed() {
             r#"{"subject":[],"ingress":[{"deny":true,"peers":null,"ports":null}],"egress":null}"#,
         ),
         (
-            "ingressDeny:\n- fromEntities: [host, ingress]",
+            "ingressDeny:\n- fromEntities: [host, gateway]",
             "9:26",
             "denies all traffic",
             r#"{"subject":[],"ingress":[{"deny":true,"peers":null,"ports":null}],"egress":null}"#,

@@ -82,7 +82,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
             }
             return send_back(ctx, tunnel_source);
         }
-        if status.contains(ConntrackStatus::TRANSLATED) {
+        if status.needs_reply_step() {
             TailCallArgs { peer: claimed, status }.write(ctx);
             return tail_call(ctx, Step::PodReply, IN);
         }

@@ -1,10 +1,10 @@
 //! Programs at the node's side of a pod's interface: what pods send, and what they get from the node's
 //! network stack.
 
-use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
+use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect, macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{
-    Address, Direction, Endpoint, ForwardTo, Hook, IpcacheEntry, NodeNumber, Reason, Step, TracePoint,
-    identity,
+    Address, Direction, Endpoint, ForwardTo, Hook, IpcacheEntry, NodeNumber, PolicyEntry, Reason, Step,
+    TracePoint, identity,
 };
 use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, Scope, Translated, icmp_error::IcmpError, identity::is_allocated, packet::protocol,
@@ -12,6 +12,7 @@ use landbridge_bpf_verdict::{
 
 use crate::config::{is_direct, overlay_interface, overlay_port, to_underlay};
 use crate::hooks::external_services::decrement_ttl;
+use crate::hooks::proxy::FROM_PROXY;
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
 use crate::packet::fragments::{is_copy, is_held};
@@ -28,6 +29,7 @@ use crate::packet::tunnel::TUNNEL_KEY_SET;
 use crate::packet::tunnel::{node_underlay, set_tunnel_key, tunnel_mtu};
 use crate::services::nat::{Client, has_lost_backend, is_for_service, reverse_dnat};
 use crate::state::metrics::count;
+use crate::state::proxy::{Inspection, inspect, proxy_interface};
 use crate::state::tables::{endpoint, ipcache_entry, is_error_of_tunnelled, opaque_zero, sender_entry};
 
 /// Hook: packets from a pod. Known flows take the fast path.
@@ -79,9 +81,12 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     flow.translated = if is_translated { Translated::FOR_POD } else { Translated::NOT };
     let len = ctx.len();
     // An odd generation is never cached: the packet that arrives next still has the service's address.
-    let generation = generation() | u32::from(is_translated);
+    let mut generation = generation() | u32::from(is_translated);
     let sender = match endpoint(&flow.source) {
         Some(sender) if sender.interface == interface(ctx) => sender,
+        _ if !is_translated && interface(ctx) == proxy_interface() => {
+            return tail_call(ctx, Step::FromProxy, OUT);
+        }
         _ => return Err(Dropped { reason: Reason::INVALID_SOURCE, direction: OUT }),
     };
     if !is_translated && is_held(ctx, &flow, Hook::FromPod, None) {
@@ -106,11 +111,18 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     if !is_translated {
         trace_arrival(ctx, &flow, TracePoint::FromEndpoint, OUT, identities);
     }
-    let status = match check_endpoint(ctx, sender, OUT, &mut flow, destination.identity) {
+    let Inspection { peer, mark: proxy_mark } = inspect(sender, &mut flow, destination.identity);
+    let status = match check_endpoint(ctx, sender, OUT, &mut flow, peer) {
         // The connection needs an alias.
         Err(Reason::CONNECTION_CONFLICT) if !is_translated => return tail_call(ctx, Step::PodDnat, OUT),
         status => status.or_drop(OUT)?,
     };
+    if needs_proxy(ctx.skb.skb, proxy_mark, status.0.into()) != 0 {
+        TailCallArgs { peer: proxy_mark, status }.write(ctx);
+        return tail_call(ctx, Step::ToProxy, OUT);
+    }
+    // With an entry for the proxy's packets, those of the pod could bypass it.
+    generation |= proxy_mark / u32::from(PolicyEntry::PROXY) & 1;
     if status.contains(ConntrackStatus::TRANSLATED) {
         // The pod is the backend of an external client, which expects the service's address.
         TailCallArgs { peer: sender.identity, status }.write(ctx);
@@ -122,7 +134,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         if !is_translated && is_ttl_expired(&flow) {
             return Ok(drop_with_error(ctx, &flow, sender, IcmpError::TimeExceeded, Reason::TTL_EXCEEDED));
         }
-        let is_service_reply = ingress_status.contains(ConntrackStatus::TRANSLATED);
+        let is_service_reply = ingress_status.needs_reply_step();
         if is_service_reply || flow.is_hairpin() {
             TailCallArgs { peer: sender.identity, status: ingress_status }.write(ctx);
             return tail_call(ctx, if is_service_reply { Step::PodReply } else { Step::PodHairpin }, IN);
@@ -185,6 +197,18 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         ForwardTo::Uplink => to_underlay(target),
         _ => PASS,
     })
+}
+
+/// Whether a packet of a pod has to go to the proxy now. Clears the mark of one that comes from there.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn needs_proxy(skb: *mut __sk_buff, proxy_mark: u32, status: u32) -> u64 {
+    let ctx = TcContext::new(skb);
+    if mark(&ctx) == FROM_PROXY {
+        ctx.set_mark(0);
+        return 0;
+    }
+    u64::from(proxy_mark != 0 && !ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY))
 }
 
 /// Drops a packet of a pod and sends the pod an ICMP error.
@@ -251,6 +275,10 @@ fn ingress(ctx: &TcContext) -> Outcome {
     let point = if peer == identity::HOST { TracePoint::FromHost } else { TracePoint::FromStack };
     trace_arrival(ctx, &flow, point, IN, (peer, receiver.identity));
     let status = check_endpoint(ctx, receiver, IN, &mut flow, peer).or_drop(IN)?;
+    if status.contains(ConntrackStatus::PROXIED) {
+        TailCallArgs { peer, status }.write(ctx);
+        return tail_call(ctx, Step::ToProxy, IN);
+    }
     if status.contains(ConntrackStatus::TRANSLATED) {
         reverse_dnat(ctx, &mut flow, receiver).or_drop(IN)?;
     }

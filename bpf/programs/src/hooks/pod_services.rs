@@ -11,7 +11,7 @@
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{Direction, Endpoint, Reason, ServiceFlow, Step, TracePoint, identity};
-use landbridge_bpf_verdict::{Flow, Fragments, Scope, icmp_error::IcmpError};
+use landbridge_bpf_verdict::{ConntrackStatus, Flow, Fragments, Scope, icmp_error::IcmpError};
 
 use crate::hooks::pod::drop_with_error;
 use crate::packet::events::{trace, trace_arrival};
@@ -36,7 +36,9 @@ pub fn pod_dnat(ctx: TcContext) -> i32 {
 /// Delivers a reply to a pod: its source becomes the service again.
 #[classifier]
 pub fn pod_reply(ctx: TcContext) -> i32 {
-    let outcome = deliver_changed(&ctx, reverse_dnat);
+    let is_for_proxy = TailCallArgs::read(&ctx).status.contains(ConntrackStatus::PROXIED);
+    let outcome =
+        if is_for_proxy { tail_call(&ctx, Step::ToProxy, IN) } else { deliver_changed(&ctx, reverse_dnat) };
     finish(&ctx, outcome)
 }
 

@@ -119,7 +119,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
         return if is_sent { Ok(to_underlay(interface(ctx))) } else { Ok(DROP) };
     }
     let len = ctx.len();
-    if status.contains(ConntrackStatus::TRANSLATED) {
+    if status.needs_reply_step() {
         TailCallArgs { peer: sender.identity, status }.write(ctx);
         return tail_call(ctx, Step::PodReply, IN);
     }

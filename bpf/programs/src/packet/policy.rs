@@ -11,6 +11,7 @@ use landbridge_bpf_verdict::{ConntrackStatus, Flow, admit, conntrack::to_nanosec
 use crate::config::cluster_shift;
 use crate::packet::answers::after_check;
 use crate::packet::events;
+use crate::state::proxy::mark_reply_to_proxy;
 use crate::state::tables::{Maps, to_result};
 
 /// Checks whether an endpoint may send or receive a packet, and fills in the ports of a later fragment.
@@ -37,6 +38,7 @@ pub fn check_endpoint(
             number | u64::from(peer) << 32,
         );
     }
+    let number = if is_ingress { mark_reply_to_proxy(endpoint, flow, peer, number) } else { number };
     to_status(after_check(ctx, flow, endpoint.tag(), is_ingress, number))
 }
 

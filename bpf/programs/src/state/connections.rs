@@ -434,5 +434,19 @@ pub fn is_reply(flow: &Flow, sender: &Endpoint) -> bool {
     Maps.has_connection(&replied, to_nanoseconds(flow.time))
 }
 
+/// Returns the [peer](ConnectionEntry::peer) of the connection that a pod has opened with a packet, or 0.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let located = locate_connection(&flow.connection(Direction::Egress, tag as u16));
+    if connection_flags_global(located, to_nanoseconds(flow.time)) == UNKNOWN {
+        return 0;
+    }
+    let Some((slots, slot)) = Found::of(located).and_then(|found| found.slot()) else { return 0 };
+    CONNECTIONS.get((slots.first + slot as u64) as u32).map_or(0, |connection| connection.peer.into())
+}
+
 /// No such connection; flags are smaller.
 const UNKNOWN: u64 = 1 << 32;

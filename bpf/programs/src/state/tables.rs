@@ -13,8 +13,9 @@ use landbridge_bpf_maps::{
     NodeNumber, PolicyEntry, PolicyKey, PolicySet, Reason, identity,
 };
 use landbridge_bpf_verdict::{
-    Decision, Flow, Ipcache, PolicyQuery, Rules, decide, identity as addresses,
+    Decision, Flow, Ipcache, PolicyQuery, Rules, identity as addresses,
     ipcache::{self, Lookup},
+    policy::matching,
     range_verdict, range_verdicts, sender, verdicts,
 };
 
@@ -117,11 +118,7 @@ impl Rules for Maps {
 
     #[inline(always)]
     fn decide_for(&self, query: &mut PolicyQuery, flow: &Flow, direction: Direction) -> Decision {
-        match decide_global(query, flow, direction as u32) {
-            ALLOW => Decision::Allow,
-            DENY => Decision::Deny,
-            _ => Decision::NoMatch,
-        }
+        Decision::of(matching_global(query, flow, direction as u32) as u8)
     }
 
     #[inline(always)]
@@ -145,27 +142,18 @@ pub fn endpoint(address: &Address) -> Option<&'static Endpoint> {
 // pointer arguments may be null, there are five arguments at most, and the result is one number. Most return
 // a drop reason, or 0. On Linux 6.1, an argument cannot be the key or value of a map: pass a copy.
 
-/// See [`Rules::decide_for`].
+/// See [`matching`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn decide_global(query: *mut PolicyQuery, flow: *const Flow, direction: u32) -> u64 {
+pub extern "C" fn matching_global(query: *mut PolicyQuery, flow: *const Flow, direction: u32) -> u64 {
     // SAFETY: null or valid, and the caller lends the query.
     let (Some(query), Some(flow)) = (unsafe { query.as_mut() }, unsafe { flow.as_ref() }) else {
-        return NO_MATCH;
+        return 0;
     };
     let is_ingress = direction == Direction::Ingress as u32;
     let direction = if is_ingress { Direction::Ingress } else { Direction::Egress };
-    match decide(&Maps, query, |set| Maps.block_around_peer(set, flow, direction)) {
-        Decision::Allow => ALLOW,
-        Decision::Deny => DENY,
-        Decision::NoMatch => NO_MATCH,
-    }
+    matching(&Maps, query, |set| Maps.block_around_peer(set, flow, direction)).into()
 }
-
-/// Results of [`decide_global`].
-const NO_MATCH: u64 = 0;
-const ALLOW: u64 = 1;
-const DENY: u64 = 2;
 
 /// See [`Rules::verdicts`].
 #[unsafe(no_mangle)]

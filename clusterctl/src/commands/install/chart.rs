@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 use super::template::Chart;
 use super::values::Values;
 
-const TEMPLATES: [(&str, &str); 3] = [
+const TEMPLATES: [(&str, &str); 4] = [
     ("apiserver.yaml", include_str!("../../../../deploy/chart/templates/apiserver.yaml")),
     ("agent.yaml", include_str!("../../../../deploy/chart/templates/agent.yaml")),
+    ("proxy.yaml", include_str!("../../../../deploy/chart/templates/proxy.yaml")),
     ("monitoring.yaml", include_str!("../../../../deploy/chart/templates/monitoring.yaml")),
 ];
 const HELPERS: &str = include_str!("../../../../deploy/chart/templates/_helpers.tpl");
@@ -71,7 +72,7 @@ pub(super) fn prerequisites(namespace: &str) -> anyhow::Result<Vec<DynamicObject
     [Ok(serde_json::from_value(namespace)?)].into_iter().chain(crds).collect()
 }
 
-fn parse(text: &str) -> anyhow::Result<DynamicObject> {
+pub(super) fn parse(text: &str) -> anyhow::Result<DynamicObject> {
     let value: Value = serde_saphyr::from_str(text).map_err(|error| anyhow::anyhow!("{error}"))?;
     Ok(serde_json::from_value(value)?)
 }

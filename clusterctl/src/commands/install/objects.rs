@@ -116,6 +116,14 @@ pub(super) async fn exists(client: &Client, object: &DynamicObject) -> anyhow::R
     Ok(api(client, object)?.get_metadata_opt(&object.name_any()).await.map_err(api_error)?.is_some())
 }
 
+/// Returns the cluster's object with the same kind and name.
+///
+/// # Errors
+/// If Kubernetes refuses the request.
+pub(super) async fn get(client: &Client, object: &DynamicObject) -> anyhow::Result<Option<DynamicObject>> {
+    api(client, object)?.get_opt(&object.name_any()).await.map_err(api_error)
+}
+
 /// Deletes an object and what belongs to it, and waits until it is gone. Returns whether it existed.
 ///
 /// # Errors

@@ -158,8 +158,13 @@ async fn clean_up_nodes(
     wait_for(client, namespace, Goal::ApiserverStopped, deadline).await?;
     // Without it, a later installation knows that the pods have no network any more.
     remove_annotations(client).await?;
-    for object in objects.iter().filter(|object| is_kind(object, "DaemonSet")) {
-        apply(client, object, false).await?;
+    for object in objects.iter().rev().filter(|object| is_kind(object, "DaemonSet")) {
+        // It would wait for the agent, and its folder cannot be deleted meanwhile.
+        if object.name_any() == "landbridge-proxy" {
+            delete(client, object, deadline).await?;
+        } else {
+            apply(client, object, false).await?;
+        }
     }
     let cleaned_up = wait_for(client, namespace, Goal::CleanedUp, deadline).await.map(|nodes| nodes.lost);
     cleaned_up.context("some nodes are not cleaned up; run the command again, or add --skip-nodes")

@@ -42,6 +42,8 @@ pub(super) struct Values {
     #[serde(rename = "enableIPv4Masquerade")]
     enable_ipv4_masquerade: bool,
     policy_audit_mode: bool,
+    proxy: Proxy,
+    dns_proxy: DnsProxy,
     hubble: Hubble,
     prometheus: Prometheus,
     dashboards: Dashboards,
@@ -53,6 +55,26 @@ pub(super) struct Values {
     max_unavailable: NumberOrPercentage,
     pub(super) apiserver: Apiserver,
     pub(super) cleanup: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Proxy {
+    enabled: bool,
+    resources: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct DnsProxy {
+    dns_reject_response_code: DnsResponseCode,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+enum DnsResponseCode {
+    NameError,
+    Refused,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -369,7 +391,10 @@ pub(super) fn read(files: &[PathBuf], assignments: &[String]) -> anyhow::Result<
 fn read_file(path: &Path) -> anyhow::Result<Value> {
     let text =
         fs::read_to_string(path).with_context(|| format!("--values: cannot read {}", path.display()))?;
-    let values = serde_saphyr::from_str(&text);
+    // By default, serde-saphyr 2.1 refuses more than 32 lines of comments before an item of a list.
+    let options =
+        serde_saphyr::options! { budget: serde_saphyr::budget! { max_buffered_comment_events: usize::MAX } };
+    let values = serde_saphyr::from_str_with_options(&text, options);
     values.map_err(|error| anyhow!("--values: {} is not valid YAML: {error}", path.display()))
 }
 

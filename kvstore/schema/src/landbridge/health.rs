@@ -59,6 +59,8 @@ pub struct NodeReport {
     /// IDs of the faults that the node injects for drills.
     #[serde(skip_serializing_if = "is_default")]
     pub faults: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub proxy: ProxyState,
     /// In audit mode, traffic that policies would deny is reported but not dropped.
     pub policy_audit_mode: bool,
     /// Number of policy verdicts in audit mode that would have denied traffic, since the agent started: one
@@ -73,6 +75,29 @@ pub struct NodeReport {
     /// Serial number of the CA that the agent uses: it trusts the CA, which has signed the certificate.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub used_ca: String,
+}
+
+/// The state of a node's proxy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ProxyState {
+    Running,
+    /// Pods of the node have rules for it, but it does not run.
+    Stopped,
+    /// No pod of the node has rules for it.
+    #[default]
+    #[serde(other)]
+    Unused,
+}
+
+impl ProxyState {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Stopped => "stopped",
+            Self::Unused => "unused",
+        }
+    }
 }
 
 /// Where the connections of a service go instead of its preferred clusters.

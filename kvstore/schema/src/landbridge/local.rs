@@ -1,6 +1,7 @@
 //! `landbridge/local/`: records for this cluster's own agents. Peers cannot read them.
 
 mod client_key;
+mod dns_pattern;
 mod external_access;
 mod failover;
 mod load_balancing;
@@ -10,13 +11,14 @@ mod service;
 mod service_cidrs;
 
 pub use client_key::ClientKey;
+pub use dns_pattern::{DnsPattern, InvalidDnsPattern};
 pub use external_access::{ExternalAccess, NODE_PORTS, TrafficPolicy};
 pub use failover::{Failover, PassiveHealth, stopped_fault_key};
 pub use load_balancing::{BalanceAlgorithm, LoadBalancing};
 pub use pod::{HostPort, LocalPod, RateLimits};
 pub use policy::{
-    Entity, IcmpType, LabelExpression, LabelKey, LabelOperator, Policy, PolicyPeer, PolicyPort, PolicyRule,
-    PortName, Selector, ServiceName,
+    DnsRule, Entity, IcmpType, LabelExpression, LabelKey, LabelOperator, PeerReference, Policy, PolicyPeer,
+    PolicyPort, PolicyRule, PortName, Selector, ServiceName,
 };
 pub use service::{
     Affinity, LocalBackend, LocalBackendPort, LocalPort, LocalService, TopologyHints, count_backends,

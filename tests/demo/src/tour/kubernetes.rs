@@ -28,7 +28,7 @@ use crate::requests::{Request, Requests};
 
 const SHOP: &str = include_str!("../../../../deploy/demo/kubernetes/shop.yaml");
 const POLICY: &str = include_str!("../../../../deploy/demo/kubernetes/policy.yaml");
-const CILIUM_CRD: &str = include_str!("../../../../deploy/cilium-crds.yaml");
+const NAMES: &str = include_str!("../../../../deploy/demo/kubernetes/names.yaml");
 /// An aggregated API that does not respond, like metrics-server without a network. It blocks the deletion of namespaces.
 const DEAD_API: &str = "---\n{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.dead.example}, spec: \
                         {group: dead.example, version: v1, groupPriorityMinimum: 1, versionPriority: 1, \
@@ -117,6 +117,7 @@ impl Tour {
         self.clusterctl(&["connectivity", "test"])?;
         self.service_has_backends_in_both_clusters()?;
         self.policy_applies_across_clusters()?;
+        self.policy_limits_names()?;
         self.drain_moves_connections()?;
         self.drills_succeed()?;
         self.upgrade_loses_no_connection()?;
@@ -196,8 +197,6 @@ impl Tour {
         heading("A policy in cluster b lets only clients of cluster a reach its web servers")?;
         let pod = ["get", "pods", "--selector=app=web", "--output=jsonpath={.items[0].status.podIP}"];
         let web = SocketAddr::new(self.b.kubectl(&pod)?.parse()?, 8080);
-        self.b.apply(CILIUM_CRD)?;
-        self.b.wait_for("condition=Established", &["crd/ciliumnetworkpolicies.cilium.io"])?;
         self.b.apply(POLICY)?;
         let is_denied = || run_client(&self.b, web, 1).is_ok_and(|requests| requests.failed() == 1);
         try_wait_until("the policy to apply", TIMEOUT, is_denied)?;
@@ -207,6 +206,40 @@ impl Tour {
         self.b.kubectl(&["delete", "ciliumnetworkpolicy", "web"])?;
         try_wait_until("the policy to end", TIMEOUT, || !is_denied())?;
         Ok(())
+    }
+
+    fn policy_limits_names(&self) -> anyhow::Result<()> {
+        const PROXIES: [&str; 2] = ["daemonset/landbridge-proxy", "--namespace=landbridge-system"];
+        heading(
+            "A policy in cluster a lets its clients ask CoreDNS for one name, also while the proxies restart",
+        )?;
+        let run = |script: &str| self.a.kubectl(&["exec", "daemonset/client", "--", "sh", "-c", script]);
+        let lookup = |service| format!("nslookup -type=a -retry=1 {service}.default.svc.cluster.local");
+        run(&lookup("kubernetes"))?;
+        self.a.apply(NAMES)?;
+        try_wait_until("the policy to apply", TIMEOUT, || {
+            run(&format!("{} | grep NXDOMAIN", lookup("kubernetes"))).is_ok()
+        })?;
+        let script = format!(
+            "until [ -e /tmp/end ]; do {} >/dev/null || exit 1; echo; sleep 0.02; done",
+            lookup("web")
+        );
+        let answers = thread::scope(|scope| {
+            let asking = scope.spawn(|| run(&script));
+            let restart = |verb| self.a.kubectl(&[&["rollout", verb][..], &PROXIES].concat());
+            let restarted = restart("restart").and_then(|_| restart("status"));
+            run("touch /tmp/end")?;
+            restarted?;
+            anyhow::Ok(asking.join().map_err(|_| anyhow!("the client panicked"))??.lines().count())
+        })?;
+        report(format_args!("kubernetes.default: NXDOMAIN; web.default: {answers} answers, none lost"))?;
+        let log = self.a.kubectl(&[&["logs", "--all-pods"][..], &PROXIES].concat())?;
+        ensure!(
+            log.matches("proxy started").count() >= usize::from(NODES),
+            "some proxies do not run:\n{log}"
+        );
+        self.a.kubectl(&["delete", "ciliumnetworkpolicy", "names"])?;
+        Ok(try_wait_until("the policy to end", TIMEOUT, || run(&lookup("kubernetes")).is_ok())?)
     }
 
     fn drain_moves_connections(&self) -> anyhow::Result<()> {

@@ -291,7 +291,8 @@ fn any_rule(random: &mut Rng) -> (PolicyKey, PolicyEntry) {
         port_prefix_len,
         reserved: [0; 3],
     };
-    (key, PolicyEntry { verdict, ..PolicyEntry::default() })
+    // The model has no proxy.
+    (key, PolicyEntry { verdict: verdict & !PolicyEntry::PROXY, ..PolicyEntry::default() })
 }
 
 /// A connection that exists already. Its age is not close to any lifetime, so that the clock does not matter.

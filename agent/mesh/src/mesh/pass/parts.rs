@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use landbridge_bpf_maps::{
     Address, Endpoint, IpcacheEntry, NODES_LEN, NodeEntry, NodeNumber, ServiceKey, SourceKey,
@@ -172,6 +173,8 @@ impl Mesh {
             };
             Some((Address::from(*ip), entry))
         });
-        (endpoints.collect(), policy)
+        let endpoints = endpoints.collect();
+        self.proxy_rules = Arc::new(self.policies.proxy_rules(&endpoints));
+        (endpoints, policy)
     }
 }

@@ -7,7 +7,9 @@ use landbridge_bpf_maps::{Address, Direction, Reason, identity};
 
 use super::destination::Targets;
 use super::first_packet::{Route, identity_of};
-use super::{Arrival, Departure, FirstPacket, LiveMaps, Named, Question, Sender, Step, StepKind, Way};
+use super::{
+    Arrival, Departure, Destination, FirstPacket, LiveMaps, Named, Question, Sender, Step, StepKind, Way,
+};
 use crate::policy::port_text;
 use crate::{AddressName, Mesh, NodeRef};
 
@@ -104,7 +106,22 @@ impl Mesh {
             if route != Err(Reason::NO_SERVICE_BACKEND) {
                 let peer = identity_of(maps, &destination);
                 let sender = (pod, &endpoint);
-                way.steps.push(self.policy_step(maps, sender, Direction::Egress, &way.packet, peer));
+                let (peer, query) = match &question.destination {
+                    Destination::Host(name, _) => self.name_step(maps, sender, &way.packet, name, peer),
+                    _ => (peer, None),
+                };
+                way.steps.extend(query);
+                let mut step = self.policy_step(maps, sender, Direction::Egress, &way.packet, peer);
+                if let (Destination::Host(name, _), Some(obstacle), None) =
+                    (&question.destination, &mut step.obstacle, &way.node)
+                    && obstacle.missing_rule.take().is_some()
+                {
+                    // Its address may change.
+                    obstacle.advice = format!(
+                        "allow {name} with toFQDNs in a CiliumNetworkPolicy, as in docs/dns-policies.md"
+                    );
+                }
+                way.steps.push(step);
             }
         }
         let step = self.route_step(&way, route);

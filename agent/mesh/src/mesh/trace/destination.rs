@@ -26,7 +26,9 @@ impl Mesh {
     pub(super) fn resolve_destination(&self, maps: &impl LiveMaps, question: &Question) -> Resolved {
         let own = &self.local.cluster;
         match &question.destination {
-            Destination::Address(address) => self.at_address(maps, question, *address, None),
+            Destination::Address(address) | Destination::Host(_, address) => {
+                self.at_address(maps, question, *address, None)
+            }
             Destination::Service { service, cluster } => {
                 self.service(maps, question, service, cluster.as_ref())
             }

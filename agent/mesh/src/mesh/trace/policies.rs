@@ -79,6 +79,42 @@ impl Mesh {
         }
     }
 
+    /// Checks the rules of a pod for a DNS name. Returns the peer that its connection has then, instead of the identity `peer`.
+    pub(super) fn name_step(
+        &self,
+        maps: &impl LiveMaps,
+        (pod, endpoint): (&NamespacedName, &Endpoint),
+        packet: &FirstPacket,
+        name: &str,
+        peer: u32,
+    ) -> (u32, Option<Step>) {
+        let check = |peer| packet.check(maps, endpoint, Direction::Egress, peer, self.identity_bits());
+        let (may_ask, selectors) = self.policies.about_name(endpoint.egress, name);
+        let is_outside = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
+        let is_needed = is_outside && matches!(check(peer), Err(Reason::POLICY_DENIED) | Ok(true));
+        let selector = selectors.into_iter().find(|selector| is_needed && check(*selector) == Ok(false));
+        let advice = format!("allow {name} in rules.dns of the egress rule for the DNS server");
+        let step = match may_ask {
+            Some(true) => Some(Step::passed(StepKind::Dns, format!("{pod} may ask for {name}"))),
+            Some(false) if endpoint.flags & Endpoint::AUDIT != 0 => Some(Step::passed(
+                StepKind::Dns,
+                format!("no rule for DNS allows {name}, but audit mode lets it through"),
+            )),
+            Some(false) => Some(Step::failed(
+                StepKind::Dns,
+                None,
+                format!("no rule for DNS allows {pod} to ask for {name}"),
+                advice,
+            )),
+            None => selector.map(|_| {
+                let text =
+                    format!("{pod} has no rule for DNS, so the node does not learn the addresses of {name}");
+                Step::failed(StepKind::Dns, None, text, advice)
+            }),
+        };
+        (selector.unwrap_or(peer), step)
+    }
+
     fn denial(
         &self,
         pod: &NamespacedName,

@@ -23,6 +23,7 @@ impl Names {
             AddressName::Pod { cluster, pod } => format!("{cluster}/{}", pod.as_ref()?),
             AddressName::Node(node) => node.to_string(),
             AddressName::Service(service) => service.to_string(),
+            AddressName::Host(name) => name.clone(),
             AddressName::Range(_) => return None,
         })
     }
@@ -66,6 +67,11 @@ pub(super) fn peers(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> Vec<Str
         identity::FIRST_BLOCK..identity::FIRST_UNKNOWN_POD => {
             ranges.0.get(&(key.set, key.peer)).into_iter().flatten().map(range).collect()
         }
+        identity::FIRST_NAME.. => mesh
+            .name_selector(key.set, key.peer)
+            .map(|name| format!("addresses of {name}"))
+            .into_iter()
+            .collect(),
         _ => vec![peer(mesh, key)],
     }
 }

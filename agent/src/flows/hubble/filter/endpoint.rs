@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use landbridge_api::hubble::flow::{FlowFilter, Workload};
-use landbridge_kvstore_schema::{Family, IpPrefix, NamespacedName, Prefix};
+use landbridge_kvstore_schema::{DnsPattern, Family, IpPrefix, NamespacedName, Prefix};
 
-use super::super::message::{Side, cluster, pod, service};
+use super::super::message::{Side, cluster, host, pod, service};
 use super::label_selector::LabelSelector;
-use super::{Condition, InvalidFilter};
+use super::{Condition, InvalidFilter, matches_glob};
 use crate::flows::flow::{FlowEndpoint, ICMP, ICMP6};
 use crate::flows::workload::Owner;
 
@@ -15,6 +15,7 @@ use crate::flows::workload::Owner;
 struct Wanted<'a> {
     ips: &'a [String],
     pods: &'a [String],
+    hosts: &'a [String],
     labels: &'a [String],
     ports: &'a [String],
     services: &'a [String],
@@ -27,6 +28,7 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
     let source = Wanted {
         ips: &filter.source_ip,
         pods: &filter.source_pod,
+        hosts: &filter.source_fqdn,
         labels: &filter.source_label,
         ports: &filter.source_port,
         services: &filter.source_service,
@@ -37,6 +39,7 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
     let destination = Wanted {
         ips: &filter.destination_ip,
         pods: &filter.destination_pod,
+        hosts: &filter.destination_fqdn,
         labels: &filter.destination_label,
         ports: &filter.destination_port,
         services: &filter.destination_service,
@@ -59,6 +62,11 @@ impl Wanted<'_> {
         if let Some(names) = parse(self.pods, PodPrefix::new)? {
             let has_name = move |end: &FlowEndpoint| names.iter().any(|name| name.matches(end));
             conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_name)));
+        }
+        if let Some(patterns) = parse(self.hosts, host_pattern)? {
+            let has_name =
+                move |name: &str| patterns.iter().any(|pattern| matches_glob(pattern.as_str(), name));
+            conditions.push(Box::new(move |flow| side.of(flow).and_then(host).is_some_and(&has_name)));
         }
         if let Some(selectors) = parse(self.labels, LabelSelector::parse)? {
             let is_selected =
@@ -130,6 +138,12 @@ fn range(text: &str) -> Result<IpPrefix, InvalidFilter> {
     range.ok_or_else(|| {
         InvalidFilter::value("IP address", text, "use an address, or a CIDR such as 10.0.0.0/8")
     })
+}
+
+/// As in Hubble, and unlike in policies, `*` also stands for dots.
+fn host_pattern(text: &str) -> Result<DnsPattern, InvalidFilter> {
+    DnsPattern::try_from(text.to_owned())
+        .map_err(|_| InvalidFilter::value("DNS name", text, "use a name, with * for any text"))
 }
 
 fn port(text: &str) -> Result<u16, InvalidFilter> {

@@ -7,11 +7,8 @@ use prost::decode_length_delimiter;
 use super::InvalidFilter;
 
 /// Filters for data that the flows do not have.
-const UNSUPPORTED: [(u32, &str); 11] = [
-    (7, "DNS names"),
-    (8, "DNS names"),
+const UNSUPPORTED: [(u32, &str); 8] = [
     (9, "HTTP status"),
-    (18, "DNS query"),
     (21, "HTTP method"),
     (22, "HTTP path"),
     (28, "trace ID"),
@@ -23,6 +20,8 @@ const UNSUPPORTED: [(u32, &str); 11] = [
 /// Highest number of a field that is supported, apart from [`EXPERIMENTAL`].
 const LAST: u32 = 40;
 const EXPERIMENTAL: u32 = 999;
+/// Its values are regular expressions.
+const DNS_QUERY: u32 = 18;
 /// One CEL expression counts as this many values.
 const VALUES_PER_EXPRESSION: usize = 60;
 
@@ -37,6 +36,7 @@ pub(super) fn check(filter: &[u8]) -> Result<usize, InvalidFilter> {
     let mut values = 0;
     for (number, content) in fields(filter).ok_or(InvalidFilter::Malformed)? {
         values += content.split(|byte| *byte == b',').count();
+        values += if number == DNS_QUERY { VALUES_PER_EXPRESSION / 4 } else { 0 };
         if let Some((_, name)) = UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == number) {
             return Err(InvalidFilter::Unsupported(name));
         }

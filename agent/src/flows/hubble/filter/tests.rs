@@ -125,7 +125,7 @@ fn packets_are_selected_by_type_flags_and_verdict() {
     ] {
         assert_eq!(parse(&filter).unwrap().matches(&flow()), expected, "{filter:?}");
     }
-    for (wanted, expected) in [(event(129, None), "no other types"), (event(4, Some(5)), "arriving packets")]
+    for (wanted, expected) in [(event(130, None), "no other types"), (event(4, Some(5)), "arriving packets")]
     {
         assert!(parse(&types(wanted)).unwrap_err().to_string().contains(expected));
         assert!(parse_lists(&[], &[types(wanted).encode_to_vec()]).is_ok());
@@ -158,9 +158,9 @@ fn filters_that_cannot_be_evaluated_are_refused() {
         let unparsed = parse_lists(&[], &[encoded.to_vec()]);
         unparsed.expect_err("the filter is invalid").to_string()
     };
-    // Field 41 with the text "x", field 7 likewise, field 6 with an unknown field 4, and a text that is too short.
+    // Field 41 with the text "x", field 9 likewise, field 6 with an unknown field 4, and a text that is too short.
     assert!(error(&[0xca, 0x02, 1, b'x']).contains("field number 41"));
-    assert!(error(&[0x3a, 1, b'x']).contains("have no DNS names"));
+    assert!(error(&[0x4a, 1, b'x']).contains("have no HTTP status"));
     assert!(error(&[0x32, 2, 0x20, 1]).contains("field number 4"));
     assert!(error(&[0x32, 2, 0x20]).contains("not a valid message"));
     for (filter, expected) in [

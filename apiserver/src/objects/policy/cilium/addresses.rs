@@ -1,21 +1,45 @@
 //! Parses address ranges in policy rules.
 
-use landbridge_kvstore_schema::PolicyPeer;
+use landbridge_kvstore_schema::{ObjectName, PeerReference, PolicyPeer};
 use serde::Deserialize;
 
+use super::{LabelSelector, RulePeer, read_selector};
 use crate::objects::fields::addresses;
 use crate::objects::{FieldError, FieldPath};
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct CidrRule {
-    cidr: String,
+    cidr: Option<String>,
+    cidr_group_ref: Option<String>,
+    cidr_group_selector: Option<LabelSelector>,
     except: Option<Vec<String>>,
 }
 
 impl CidrRule {
-    pub(super) fn read(&self, path: &FieldPath) -> Result<PolicyPeer, FieldError> {
-        address_range(path, &self.cidr, self.except.as_deref().unwrap_or_default(), false)
+    pub(super) fn read(&self, path: &FieldPath) -> Result<RulePeer, FieldError> {
+        let except = self.except.as_deref().unwrap_or_default();
+        let exceptions = || {
+            except
+                .iter()
+                .enumerate()
+                .map(|(at, text)| addresses(&path.field("except").index(at), text))
+                .collect::<Result<_, _>>()
+        };
+        let reference = match (&self.cidr, &self.cidr_group_ref, &self.cidr_group_selector) {
+            (Some(cidr), None, None) => return address_range(path, cidr, except, false).map(RulePeer::Peer),
+            (None, Some(name), None) => {
+                let name = ObjectName::new(name)
+                    .map_err(|error| path.field("cidrGroupRef").error(error.to_string()))?;
+                PeerReference::CidrGroup(name, exceptions()?)
+            }
+            (None, None, Some(selector)) => PeerReference::CidrGroups(
+                read_selector(&path.field("cidrGroupSelector"), selector)?,
+                exceptions()?,
+            ),
+            _ => return Err(path.error("use one of cidr, cidrGroupRef and cidrGroupSelector")),
+        };
+        Ok(RulePeer::Reference(reference))
     }
 }
 

@@ -8,17 +8,20 @@ use serde_json::Value;
 use crate::objects::policy::part::{RulePort, parse};
 use crate::objects::{FieldError, FieldPath};
 
-#[derive(Deserialize)]
+#[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct IcmpRule {
+pub(super) struct IcmpRule {
+    /// Without any, the rule matches nothing, as in Cilium.
+    #[serde(default)]
     fields: Vec<IcmpField>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct IcmpField {
     family: Option<String>,
     #[serde(rename = "type")]
+    #[schemars(with = "Value")]
     number: IntOrString,
 }
 

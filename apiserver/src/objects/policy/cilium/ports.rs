@@ -3,41 +3,68 @@
 use std::num::NonZeroU16;
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use landbridge_kvstore_schema::{PolicyPort, Protocol};
+use landbridge_kvstore_schema::{DnsRule, PolicyPort, Protocol};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::names::names;
 use crate::objects::fields::end_port as end_port_of;
 use crate::objects::policy::part::{RulePort, parse};
-use crate::objects::{FieldError, FieldPath};
+use crate::objects::{FieldError, FieldPath, Warnings};
 
-#[derive(Deserialize)]
+#[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct PortRule {
+pub(super) struct PortRule {
     ports: Vec<PortProtocol>,
-    rules: Option<Value>,
+    rules: Option<Layer7Rules>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Layer7Rules {
+    #[serde(default)]
+    #[schemars(with = "Vec<super::names::NameSelector>")]
+    dns: Vec<Value>,
+}
+
+#[derive(Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct PortProtocol {
+    #[schemars(with = "Value")]
     port: Option<IntOrString>,
     end_port: Option<i32>,
     protocol: Option<String>,
 }
 
-/// Reads an element of `toPorts`.
-pub(super) fn ports(path: &FieldPath, rule: &Value) -> Result<Vec<RulePort>, FieldError> {
+/// Reads an element of `toPorts`. `allows_egress`: it is in a rule that may have `rules.dns`.
+pub(super) fn ports(
+    path: &FieldPath,
+    rule: &Value,
+    allows_egress: bool,
+    warnings: &mut Warnings,
+) -> Result<Vec<RulePort>, FieldError> {
     let PortRule { ports, rules } = parse(path, rule)?;
-    // This usual rule lets Cilium see DNS requests. It allows all of them.
-    if rules.is_some_and(|rules| rules != json!({"dns": [{"matchPattern": "*"}]})) {
-        return Err(path.field("rules").error("rules for layer 7 are not supported"));
-    }
-    let path = path.field("ports");
+    let of_ports = path.field("ports");
     if ports.is_empty() {
-        return Err(path.error("the list is empty, add a port or omit toPorts"));
+        return Err(of_ports.error("the list is empty, add a port or omit toPorts"));
     }
-    ports.iter().enumerate().map(|(at, declared)| declared.read(&path.index(at))).collect()
+    let ports = ports.iter().enumerate().map(|(at, declared)| declared.read(&of_ports.index(at)));
+    let ports: Vec<RulePort> = ports.collect::<Result<_, _>>()?;
+    let Some(Layer7Rules { dns }) = rules.filter(|rules| !rules.dns.is_empty()) else { return Ok(ports) };
+    let path = path.field("rules").field("dns");
+    if !allows_egress {
+        return Err(path.error("rules for DNS belong into egress"));
+    }
+    let single = |port: RulePort| match port {
+        RulePort::Numbers(port @ PolicyPort { port: Some(_), end_port: None, protocol })
+            if protocol != Protocol::Sctp =>
+        {
+            Ok(port)
+        }
+        _ => Err(of_ports.error("rules for DNS need single ports by number, with UDP, TCP or ANY")),
+    };
+    let ports = ports.into_iter().map(single).collect::<Result<_, _>>()?;
+    Ok(vec![RulePort::Dns(DnsRule { ports, names: names(&path, &dns, warnings).into_iter().collect() })])
 }
 
 impl PortProtocol {

@@ -13,7 +13,9 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::landbridge::{LandbridgeRecord, folder, is_default, namespaced_key};
-use crate::{Area, IpPrefix, KeyPrefix, Labels, LandbridgeKey, NamespacedName, ObjectName, Protocol};
+use crate::{
+    Area, DnsPattern, IpPrefix, KeyPrefix, Labels, LandbridgeKey, NamespacedName, ObjectName, Protocol,
+};
 
 const FOLDER: &str = "policies";
 
@@ -71,6 +73,36 @@ pub struct PolicyRule {
     /// The backends of services of this cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<ServiceName>,
+    /// The addresses outside of the mesh that DNS has told the pod for these names (`toFQDNs`). Only in egress rules that allow.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<DnsPattern>,
+    /// Further ports, at which the peers may get only some queries. Only in egress rules that allow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns: Option<DnsRule>,
+    /// Further peers, which depend on other objects. The apiserver replaces them before it publishes the rule.
+    #[serde(skip)]
+    pub references: Vec<PeerReference>,
+}
+
+/// Peers that a rule selects through other objects of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerReference {
+    /// The backends of the services with these labels, in one namespace or in all.
+    Services(Selector, Option<ObjectName>),
+    /// The addresses of a `CiliumCIDRGroup`, with exceptions.
+    CidrGroup(ObjectName, Vec<IpPrefix>),
+    /// The same for all groups with these labels.
+    CidrGroups(Selector, Vec<IpPrefix>),
+    /// The nodes with these labels.
+    Nodes(Selector),
+}
+
+/// The names that a pod may ask DNS servers for (`rules.dns`). The node's proxy checks the queries, and learns from the answers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DnsRule {
+    /// Single ports.
+    pub ports: Vec<PolicyPort>,
+    pub names: BTreeSet<DnsPattern>,
 }
 
 impl PolicyRule {
@@ -116,7 +148,7 @@ pub enum Entity {
     World,
     /// Pods and nodes of this cluster.
     Cluster,
-    /// Pods of all clusters.
+    /// Pods and nodes of all clusters.
     ClusterMesh,
     /// The node that the pod runs on.
     Host,

@@ -1,0 +1,184 @@
+//! How agent and proxy talk: files and Unix sockets in a folder that only root can open.
+//!
+//! A request is one byte on a new connection. Both sides may be of different versions.
+
+use std::fs;
+use std::io::{self, IoSlice, IoSliceMut, Write as _};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use landbridge_agent_mesh::ProxyRules;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, recvmsg, sendmsg,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+/// Name of the interface in the namespace of the proxy.
+pub const INTERFACE: &str = "eth0";
+/// Longest wait for the other side.
+pub const TIMEOUT: Duration = Duration::from_secs(2);
+/// Linux passes this many file descriptors in a message (`SCM_MAX_FD`).
+const MAX_FDS: usize = 253;
+const FDS_SPACE: usize = rustix::cmsg_space!(ScmRights(MAX_FDS));
+const MAX_REPLY_BYTES: u64 = 256 << 20;
+
+/// The folder of the proxy.
+#[derive(Clone, Debug)]
+pub struct Folder(pub PathBuf);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Request {
+    /// A [`Handover`]. The agent answers this one, too.
+    Handover = b'H',
+    /// The [events](crate::dns::DnsEvents) since the last such request.
+    Events = b'E',
+    /// All [addresses](crate::dns::LearnedAddress) that pods have learned.
+    Names = b'N',
+}
+
+/// The content of [`Folder::rules`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Settings {
+    pub rules: ProxyRules,
+    pub dns_denial: DnsDenial,
+}
+
+/// The response code for a query that no rule allows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "camelCase")]
+pub enum DnsDenial {
+    /// The name does not exist. All resolvers go on with their next search domain
+    #[default]
+    Nxdomain,
+    /// As Cilium does by default. musl and c-ares give up at the first search domain that is denied
+    Refused,
+}
+
+/// Everything that a proxy needs to start.
+#[derive(Debug)]
+pub struct Handover {
+    pub sender: Sender,
+    /// The network namespace of the proxy.
+    pub namespace: OwnedFd,
+    /// See [`ProxyMaps::fds`](landbridge_bpf_loader::ProxyMaps::fds).
+    pub maps: [OwnedFd; 2],
+    /// Of [`listen`](crate::sockets::listen).
+    pub listeners: Vec<OwnedFd>,
+}
+
+/// The process that has sent a [`Handover`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Sender {
+    pub version: String,
+    /// Whether Kubernetes or systemd has started it, and will upgrade it.
+    pub is_supervised: bool,
+}
+
+impl Folder {
+    /// The [`Settings`], as JSON. The agent replaces the file before the maps need them.
+    pub fn rules(&self) -> PathBuf {
+        self.0.join("rules.json")
+    }
+
+    /// The names that a proxy leaves to its successor.
+    pub(crate) fn names(&self) -> PathBuf {
+        self.0.join("names.json")
+    }
+
+    pub fn agent_socket(&self) -> PathBuf {
+        self.0.join("agent.sock")
+    }
+
+    pub fn proxy_socket(&self) -> PathBuf {
+        self.0.join("proxy.sock")
+    }
+
+    /// Listens at a socket of this folder, in place of whoever did. There is no moment without one.
+    ///
+    /// # Errors
+    /// If the folder is not writable.
+    pub fn listen(&self, socket: &Path) -> io::Result<tokio::net::UnixListener> {
+        fs::create_dir_all(&self.0)?;
+        fs::set_permissions(&self.0, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+        let unfinished = socket.with_extension("new");
+        // It exists only after a crash.
+        let _ = fs::remove_file(&unfinished);
+        let listener = UnixListener::bind(&unfinished)?;
+        listener.set_nonblocking(true)?;
+        fs::rename(unfinished, socket)?;
+        tokio::net::UnixListener::from_std(listener)
+    }
+
+    /// Asks the proxy. The caller limits the time.
+    ///
+    /// # Errors
+    /// If it does not run, or its reply is no `T`.
+    pub async fn ask<T: DeserializeOwned>(&self, request: Request) -> io::Result<T> {
+        let mut stream = tokio::net::UnixStream::connect(self.proxy_socket()).await?;
+        stream.write_u8(request as u8).await?;
+        let mut reply = Vec::new();
+        stream.take(MAX_REPLY_BYTES).read_to_end(&mut reply).await?;
+        Ok(serde_json::from_slice(&reply)?)
+    }
+}
+
+impl Request {
+    /// Waits for the request on a new connection. `None` if there is no known one.
+    pub async fn read(stream: &mut tokio::net::UnixStream) -> Option<Self> {
+        let byte = tokio::time::timeout(TIMEOUT, stream.read_u8()).await.ok()?.ok()?;
+        [Self::Handover, Self::Events, Self::Names].into_iter().find(|request| *request as u8 == byte)
+    }
+}
+
+impl Handover {
+    /// Asks the process at a socket. It blocks for up to [`TIMEOUT`].
+    ///
+    /// # Errors
+    /// If nothing answers there.
+    pub fn request(socket: &Path) -> io::Result<Self> {
+        let mut stream = UnixStream::connect(socket)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(&[Request::Handover as u8])?;
+        let (mut text, mut space) = ([0; 1024], [MaybeUninit::uninit(); FDS_SPACE]);
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let len =
+            recvmsg(&stream, &mut [IoSliceMut::new(&mut text)], &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes;
+        let rights = control.drain().filter_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(fds) => Some(fds),
+            _ => None,
+        });
+        let mut fds = rights.flatten();
+        let mut next = || fds.next().ok_or(io::ErrorKind::UnexpectedEof);
+        let (namespace, maps) = (next()?, [next()?, next()?]);
+        Ok(Self { sender: serde_json::from_slice(&text[..len])?, namespace, maps, listeners: fds.collect() })
+    }
+
+    /// Answers a request. Beyond 250 listeners, the receiver has to open its own.
+    ///
+    /// # Errors
+    /// If the other side has left.
+    pub fn send(&self, stream: impl AsFd) -> io::Result<()> {
+        let fds = [&self.namespace].into_iter().chain(&self.maps).chain(&self.listeners);
+        // Whole ports, with four sockets each.
+        let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS - 2).collect();
+        let mut space = [MaybeUninit::uninit(); FDS_SPACE];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(&fds));
+        sendmsg(
+            stream,
+            &[IoSlice::new(&serde_json::to_vec(&self.sender)?)],
+            &mut control,
+            SendFlags::NOSIGNAL,
+        )?;
+        Ok(())
+    }
+}

@@ -1,0 +1,286 @@
+//! Rules for DNS: checks the queries of pods, and lets them connect to the addresses in the answers.
+//!
+//! ```text
+//! udp, tcp ─► DnsProxy ─┬─► message (pure)   questions, answers and denials
+//!                       ├─► rules (pure)     may the pod ask? which selectors match?
+//!                       └─► names (pure)     what each pod has learned ─► NAMED_ADDRESSES
+//! ```
+//!
+//! - The map has an address before the pod gets the answer.
+//! - There is no cache, and records stay as they are. A query goes to the server and over the transport that the pod has chosen.
+
+mod message;
+mod names;
+mod rules;
+pub(crate) mod tcp;
+pub(crate) mod udp;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::BufReader;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt as _;
+use std::time::{Duration, Instant, SystemTime};
+
+use landbridge_bpf_loader::{MapError, ProxyMaps};
+use landbridge_bpf_maps::{NameEntry, NameKey};
+use serde::{Deserialize, Serialize};
+use tracing::{debug, warn};
+
+pub use message::{Answer, Question};
+pub use names::LearnedAddress;
+
+use self::message::Failure;
+use self::names::{AddressMap, Names};
+use self::rules::Rules;
+use crate::control::{Folder, Settings};
+use crate::sockets::Intercepted;
+
+/// The proxy always listens there.
+pub const PORT: u16 = 53;
+/// Longest wait for an answer, as in Cilium.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often expired addresses are removed.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
+/// How often names are saved, for the successor of a proxy that crashes. Less often if it takes long.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+const PAUSE_RATIO: u32 = 200;
+/// Events between two requests of the agent, which come ten times a second.
+const MAX_EVENTS: usize = 1000;
+/// Addresses and aliases in an event.
+const MAX_EVENT_RECORDS: usize = 64;
+/// No events are kept once the agent has not asked for so long.
+const EVENTS_LEASE: Duration = Duration::from_secs(5);
+
+/// A query, or its answer.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct DnsEvent {
+    pub time: SystemTime,
+    pub client: SocketAddr,
+    pub server: SocketAddr,
+    pub is_tcp: bool,
+    pub verdict: Verdict,
+    pub question: Question,
+    pub answer: Option<Answer>,
+}
+
+/// The reply to [`Request::Events`](crate::control::Request::Events).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DnsEvents {
+    pub events: Vec<DnsEvent>,
+    /// Number of those that found no room.
+    pub lost: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Verdict {
+    Allowed,
+    Denied,
+    /// No rule allows the query, but the pod is in audit mode.
+    Audited,
+}
+
+/// What happens with a message.
+enum Action<T> {
+    Forward(T),
+    /// The client gets this one instead.
+    Reply(Vec<u8>),
+    Ignore,
+}
+
+/// The state that all listeners share.
+pub(crate) struct DnsProxy {
+    folder: Folder,
+    state: RefCell<State>,
+    /// Number of queries without an answer, and of TCP connections.
+    open: Cell<usize>,
+}
+
+struct State {
+    maps: ProxyMaps,
+    rules: Rules,
+    /// The file that `rules` are from. It has no name once the agent has replaced it.
+    rules_file: Option<File>,
+    names: Names,
+    next_cleanup: Instant,
+    /// Whether `names` differs from its file.
+    is_unsaved: bool,
+    next_save: Instant,
+    events: DnsEvents,
+    events_until: Instant,
+}
+
+impl DnsProxy {
+    pub(crate) fn new(folder: Folder, maps: ProxyMaps) -> Self {
+        // Without them, addresses stay allowed, but have no names.
+        let saved = fs::read(folder.names()).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        let now = Instant::now();
+        let state = State {
+            maps,
+            rules: Rules::default(),
+            rules_file: None,
+            names: Names::restore(saved.unwrap_or_default()),
+            next_cleanup: now + CLEANUP_INTERVAL,
+            is_unsaved: false,
+            next_save: now,
+            events: DnsEvents::default(),
+            events_until: now + EVENTS_LEASE,
+        };
+        Self { folder, state: RefCell::new(state), open: Cell::new(0) }
+    }
+
+    /// Saves names, reads new rules, removes expired addresses, and tells the programs that the proxy runs.
+    pub(crate) fn maintain(&self) -> Result<(), MapError> {
+        let begin = Instant::now();
+        if self.state.borrow().is_unsaved && begin >= self.state.borrow().next_save {
+            self.save_names();
+            let mut state = self.state.borrow_mut();
+            (state.is_unsaved, state.next_save) =
+                (false, begin + SAVE_INTERVAL.max(begin.elapsed() * PAUSE_RATIO));
+        }
+        let state = &mut *self.state.borrow_mut();
+        state.follow_rules(&self.folder);
+        if Instant::now() >= state.next_cleanup {
+            state.next_cleanup = Instant::now() + CLEANUP_INTERVAL;
+            let entries = state.maps.addresses()?;
+            state.names.clean_up(&mut state.maps, entries, &state.rules.tags(), ProxyMaps::now());
+        }
+        state.maps.keep_alive()
+    }
+
+    /// Whether any proxy runs.
+    pub(crate) fn is_alive(&self) -> bool {
+        self.state.borrow().maps.is_alive()
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.open.get() > 0
+    }
+
+    /// The ports of DNS servers in the rules.
+    pub(crate) fn ports(&self) -> BTreeSet<u16> {
+        self.state.borrow().rules.ports().chain([PORT]).collect()
+    }
+
+    pub(crate) fn take_events(&self) -> DnsEvents {
+        let mut state = self.state.borrow_mut();
+        state.events_until = Instant::now() + EVENTS_LEASE;
+        std::mem::take(&mut state.events)
+    }
+
+    pub(crate) fn names(&self) -> Vec<LearnedAddress> {
+        self.state.borrow().names.list()
+    }
+
+    pub(crate) fn save_names(&self) {
+        let (path, text) = (self.folder.names(), serde_json::to_vec(&self.names()).unwrap_or_default());
+        let unfinished = path.with_extension("new");
+        if let Err(error) = fs::write(&unfinished, text).and_then(|()| fs::rename(unfinished, &path)) {
+            warn!(%error, path = %path.display(), "names not saved for the next proxy");
+        }
+    }
+
+    /// The ID of a pod's rule set.
+    fn rule_set(&self, pod: IpAddr) -> Option<u32> {
+        let mut state = self.state.borrow_mut();
+        state.follow_rules(&self.folder);
+        state.rules.pod(pod).map(|(pod, _)| pod.rule_set)
+    }
+
+    fn check_query(&self, from: &Intercepted, query: &[u8]) -> Action<Question> {
+        let Some(question) = Question::of_query(query) else { return Action::Ignore };
+        let mut state = self.state.borrow_mut();
+        state.follow_rules(&self.folder);
+        let verdict = state.rules.verdict(from, &question);
+        state.record(from, verdict, &question, None);
+        if verdict != Verdict::Denied {
+            return Action::Forward(question);
+        }
+        Failure::Denied(state.rules.denial()).reply_to(query).map_or(Action::Ignore, Action::Reply)
+    }
+
+    /// Learns the addresses in the answer to a query that was forwarded.
+    fn check_answer(&self, to: &Intercepted, question: &Question, message: &[u8]) -> Action<()> {
+        let Some(answer) = Answer::of(message, question) else { return Action::Ignore };
+        let state = &mut *self.state.borrow_mut();
+        let is_learned = state.rules.pod(to.client.ip()).is_none_or(|(pod, rules)| {
+            let expires_at = ProxyMaps::now() + ProxyMaps::time(answer.ttl) + NameEntry::GRACE;
+            state.names.learn(
+                &mut state.maps,
+                (pod.tag, rules),
+                &question.name,
+                &answer.addresses,
+                expires_at,
+            )
+        });
+        state.is_unsaved |= !answer.addresses.is_empty();
+        state.record(to, Verdict::Allowed, question, Some(answer));
+        if is_learned {
+            return Action::Forward(());
+        }
+        debug!(name = question.name, "addresses do not fit into the map");
+        Failure::Server.reply_to(message).map_or(Action::Ignore, Action::Reply)
+    }
+
+    fn count_open(&self, change: isize) {
+        self.open.set(self.open.get().saturating_add_signed(change));
+    }
+}
+
+impl State {
+    fn follow_rules(&mut self, folder: &Folder) {
+        if self.rules_file.as_ref().is_some_and(|file| file.metadata().is_ok_and(|file| file.nlink() > 0)) {
+            return;
+        }
+        let Ok(file) = File::open(folder.rules()) else { return };
+        match serde_json::from_reader::<_, Settings>(BufReader::new(&file)) {
+            Ok(settings) => {
+                for (tag, rules) in self.rules.replace(settings) {
+                    self.names.apply_rules(&mut self.maps, tag, &rules, ProxyMaps::now());
+                }
+            }
+            Err(error) => {
+                warn!(%error, "rules cannot be read and allow nothing: use the same version for agent and proxy");
+                self.rules = Rules::default();
+            }
+        }
+        self.rules_file = Some(file);
+    }
+
+    fn record(
+        &mut self,
+        packet: &Intercepted,
+        verdict: Verdict,
+        question: &Question,
+        mut answer: Option<Answer>,
+    ) {
+        if Instant::now() > self.events_until {
+            return;
+        }
+        if self.events.events.len() >= MAX_EVENTS {
+            self.events.lost += 1;
+            return;
+        }
+        if let Some(answer) = answer.as_mut().filter(|answer| answer.addresses.len() > MAX_EVENT_RECORDS) {
+            answer.addresses = answer.addresses[..MAX_EVENT_RECORDS].to_vec();
+        }
+        let Intercepted { client, server, is_tcp, .. } = *packet;
+        let (time, question) = (SystemTime::now(), question.clone());
+        self.events.events.push(DnsEvent { time, client, server, is_tcp, verdict, question, answer });
+    }
+}
+
+impl AddressMap for ProxyMaps {
+    fn get(&self, key: &NameKey) -> Option<NameEntry> {
+        self.address(key)
+    }
+
+    fn set(&mut self, key: &NameKey, entry: &NameEntry) -> bool {
+        self.set_address(key, entry).is_ok()
+    }
+
+    fn remove(&mut self, key: &NameKey) -> bool {
+        self.remove_address(key)
+    }
+}

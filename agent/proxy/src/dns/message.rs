@@ -1,0 +1,277 @@
+//! Reads queries and answers, and writes denials (RFC 1035). Pure.
+
+use std::fmt::Write as _;
+use std::net::IpAddr;
+
+use domain::base::iana::{Class, ExtendedErrorCode, Opcode, Rcode};
+use domain::base::{Message, MessageBuilder, ParsedName, Rtype};
+use domain::rdata::{A, Aaaa, Cname};
+use landbridge_kvstore_schema::DnsPattern;
+use serde::{Deserialize, Serialize};
+
+use crate::control::DnsDenial;
+
+/// Longer chains of aliases teach nothing. BIND follows 11.
+const MAX_ALIASES: usize = 16;
+/// Resolvers do not keep records for longer (Unbound, `cache-max-ttl`).
+const MAX_TTL: u32 = 86_400;
+/// Different types of records that are noted for an answer.
+const MAX_TYPES: usize = 8;
+
+/// The only question of a query.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Question {
+    /// In lower case, without the final dot. Unusual bytes are written as `\DDD`.
+    pub name: String,
+    /// The number of the wanted type of records.
+    pub record_type: u16,
+    /// Whether the message only asks. Others, such as updates, need a rule for all names.
+    pub is_lookup: bool,
+}
+
+/// What an answer says about its question.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Answer {
+    /// The response code, 0 for success.
+    pub code: u8,
+    /// Those of the name and of its aliases.
+    pub addresses: Vec<IpAddr>,
+    /// The targets of the chain of CNAME records.
+    pub aliases: Vec<String>,
+    /// The lowest one of these records, in seconds.
+    pub ttl: u32,
+    /// The different types of all records.
+    pub record_types: Vec<u16>,
+}
+
+/// An answer of the proxy itself.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Failure {
+    Denied(DnsDenial),
+    Server,
+}
+
+type Name<'a> = ParsedName<&'a [u8]>;
+
+impl Question {
+    /// Returns the mnemonic of a type of records, such as `AAAA`.
+    pub fn type_name(record_type: u16) -> String {
+        Rtype::from_int(record_type).to_string()
+    }
+
+    /// `None` if the message is no query with one question.
+    pub(super) fn of_query(message: &[u8]) -> Option<Self> {
+        let message = Message::from_slice(message).ok().filter(|message| !message.header().qr())?;
+        Self::of(message)
+    }
+
+    fn of(message: &Message<[u8]>) -> Option<Self> {
+        let question = message.sole_question().ok()?;
+        let is_lookup = message.header().opcode() == Opcode::QUERY;
+        Some(Self { name: text(question.qname()), record_type: question.qtype().to_int(), is_lookup })
+    }
+}
+
+impl Answer {
+    /// `None` if the message is no answer to `question`. One with malformed records has no addresses.
+    pub(super) fn of(message: &[u8], question: &Question) -> Option<Self> {
+        let message = Message::from_slice(message).ok().filter(|message| message.header().qr())?;
+        let empty = Self { code: message.header().rcode().to_int(), ..Self::default() };
+        // Some servers do not repeat a question that they refuse.
+        if message.is_error() && message.header_counts().qdcount() == 0 {
+            return Some(empty);
+        }
+        if Question::of(message)? != *question {
+            return None;
+        }
+        let has_records = message.no_error() && question.is_lookup;
+        Some(has_records.then(|| Self::of_records(message)).flatten().unwrap_or(empty))
+    }
+
+    fn of_records(message: &Message<[u8]>) -> Option<Self> {
+        let mut answer = Self { ttl: MAX_TTL, ..Self::default() };
+        let (mut aliases, mut addresses) = (Vec::new(), Vec::new());
+        for record in message.answer().ok()? {
+            let record = record.ok()?;
+            let kind = record.rtype();
+            if !answer.record_types.contains(&kind.to_int()) && answer.record_types.len() < MAX_TYPES {
+                answer.record_types.push(kind.to_int());
+            }
+            let (owner, ttl) = (record.owner(), record.ttl());
+            match kind {
+                _ if record.class() != Class::IN => {}
+                Rtype::CNAME => aliases.push((
+                    owner,
+                    ttl,
+                    record.into_record::<Cname<Name<'_>>>().ok()??.into_data().into_cname(),
+                )),
+                Rtype::A => {
+                    addresses.push((
+                        owner,
+                        ttl,
+                        IpAddr::from(record.into_record::<A>().ok()??.data().addr()),
+                    ));
+                }
+                Rtype::AAAA => {
+                    addresses.push((owner, ttl, record.into_record::<Aaaa>().ok()??.data().addr().into()));
+                }
+                _ => {}
+            }
+        }
+        // The records may have any order.
+        let mut name = message.first_question()?.into_qname();
+        while let Some((_, ttl, target)) = aliases.iter().find(|(owner, ..)| *owner == name) {
+            if answer.aliases.len() == MAX_ALIASES {
+                return None;
+            }
+            name = *target;
+            answer.aliases.push(text(target));
+            answer.ttl = answer.ttl.min(ttl.as_secs());
+        }
+        for (_, ttl, address) in addresses.into_iter().filter(|(owner, ..)| *owner == name) {
+            answer.addresses.push(address);
+            answer.ttl = answer.ttl.min(ttl.as_secs());
+        }
+        if answer.addresses.is_empty() && answer.aliases.is_empty() {
+            answer.ttl = 0;
+        }
+        Some(answer)
+    }
+}
+
+impl Failure {
+    /// Returns the answer for the ID and the question of a message.
+    pub(super) fn reply_to(self, message: &[u8]) -> Option<Vec<u8>> {
+        let message = Message::from_slice(message).ok()?;
+        let code = match self {
+            Self::Denied(DnsDenial::Nxdomain) => Rcode::NXDOMAIN,
+            Self::Denied(DnsDenial::Refused) => Rcode::REFUSED,
+            Self::Server => Rcode::SERVFAIL,
+        };
+        let mut reply = MessageBuilder::new_vec().start_answer(message, code).ok()?.additional();
+        reply.header_mut().set_ra(true);
+        if message.opt().is_some() && matches!(self, Self::Denied(_)) {
+            // RFC 8914. `dig` prints it.
+            let blocked = reply.opt(|options| {
+                options.set_udp_payload_size(1232);
+                options.extended_error::<&[u8]>(ExtendedErrorCode::BLOCKED, None).or(Ok(()))
+            });
+            blocked.ok()?;
+        }
+        Some(reply.finish())
+    }
+}
+
+/// The ID of a message, which has been read before.
+pub(super) fn id(message: &mut [u8]) -> Option<&mut [u8; 2]> {
+    message.first_chunk_mut()
+}
+
+/// See [`Question::name`].
+fn text(name: &Name<'_>) -> String {
+    let mut text = String::with_capacity(64);
+    for label in name.iter().filter(|label| !label.is_root()) {
+        if !text.is_empty() {
+            text.push('.');
+        }
+        for byte in label.as_slice() {
+            if DnsPattern::is_plain(*byte) {
+                text.push(byte.to_ascii_lowercase().into());
+            } else {
+                let _ = write!(text, "\\{byte:03}");
+            }
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use domain::base::Name;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn name(text: &str) -> Name<Vec<u8>> {
+        text.parse().unwrap()
+    }
+
+    fn query(text: &str) -> Vec<u8> {
+        let mut query = MessageBuilder::new_vec().question();
+        query.push((name(text), Rtype::A)).unwrap();
+        let mut query = query.additional();
+        query.opt(|_| Ok(())).unwrap();
+        query.finish()
+    }
+
+    /// Records are an owner, a TTL, and an address or an alias.
+    fn answer(to: &str, records: &[(&str, u32, &str)]) -> Vec<u8> {
+        let query = query(to);
+        let mut answer = MessageBuilder::new_vec()
+            .start_answer(Message::from_slice(&query).unwrap(), Rcode::NOERROR)
+            .unwrap();
+        for (owner, ttl, data) in records {
+            match data.parse() {
+                Ok(address) => answer.push((name(owner), *ttl, A::new(address))).unwrap(),
+                Err(_) => answer.push((name(owner), *ttl, Cname::new(name(data)))).unwrap(),
+            }
+        }
+        answer.finish()
+    }
+
+    fn read(message: &[u8]) -> Option<Answer> {
+        Answer::of(message, &Question::of_query(&query("X.io")).unwrap())
+    }
+
+    const CHAIN: [(&str, u32, &str); 4] = [
+        ("c.net", 60, "192.0.2.1"),
+        ("other.io", 1, "192.0.2.2"),
+        ("b.net", 90, "C.net"),
+        ("x.io", 20, "b.net"),
+    ];
+
+    #[test]
+    fn only_addresses_at_the_end_of_the_chain_count() {
+        let found = read(&answer("x.io", &CHAIN)).unwrap();
+        assert_eq!(
+            (found.addresses, found.aliases.join(" "), found.ttl),
+            (vec![[192, 0, 2, 1].into()], "b.net c.net".into(), 20)
+        );
+        assert_eq!(read(&answer("other.io", &CHAIN)), None);
+        assert_eq!(read(&query("x.io")), None);
+        let circle = answer("x.io", &[("x.io", 1, "b.net"), ("b.net", 1, "x.io"), ("b.net", 1, "192.0.2.1")]);
+        assert_eq!(read(&circle), Some(Answer::default()));
+        let whole = answer("x.io", &[("x.io", 1, "192.0.2.1"), ("x.io", 1, "192.0.2.2")]);
+        assert_eq!(read(&whole[..whole.len() - 1]), Some(Answer::default()));
+    }
+
+    #[test]
+    fn a_dot_within_a_label_separates_nothing() {
+        assert_eq!(Question::of_query(&query("a\\.x.IO")).unwrap().name, "a\\046x.io");
+    }
+
+    #[test]
+    fn a_denial_says_why() {
+        let denial = Failure::Denied(DnsDenial::Nxdomain).reply_to(&query("x.io")).unwrap();
+        assert_eq!(read(&denial).unwrap().code, 3);
+        let options = Message::from_slice(&denial).unwrap().opt().unwrap();
+        assert_eq!(options.opt().extended_error().unwrap().code(), ExtendedErrorCode::BLOCKED);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(5000))]
+
+        #[test]
+        fn damaged_messages_are_read_without_a_panic(changes: Vec<(u8, u8)>, cut in 0..400_usize, count in 0..4_usize) {
+            for mut message in [query("x.io"), answer("x.io", &CHAIN)] {
+                let len = message.len();
+                for (at, byte) in changes.iter().take(count) {
+                    message[usize::from(*at) % len] = *byte;
+                }
+                message.truncate(cut);
+                let _ = (Question::of_query(&message), Failure::Denied(DnsDenial::Refused).reply_to(&message));
+                prop_assert!(read(&message).is_none_or(|answer| answer.addresses.len() <= 2 && answer.ttl <= MAX_TTL));
+            }
+        }
+    }
+}

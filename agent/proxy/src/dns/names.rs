@@ -1,0 +1,296 @@
+//! The addresses that pods have learned, with their names. Pure.
+//!
+//! - An address is in the map if a selector of its pod matches one of its names. The others are remembered for new rules.
+//! - Each pod has a quota. Its oldest addresses make room, whose open connections go on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_agent_mesh::NameSelector;
+use landbridge_bpf_maps::{NameEntry, NameKey};
+use serde::{Deserialize, Serialize};
+
+use super::rules::RuleSet;
+
+/// Memory for the names of a pod, in bytes: about 4,000 addresses.
+const QUOTA: usize = 1 << 20;
+/// Memory of an address, without the text of its names.
+const ADDRESS_BYTES: usize = 224;
+/// Names that are remembered for an address. The selectors of earlier ones stay in the map.
+const MAX_NAMES: usize = 4;
+
+/// The `NAMED_ADDRESSES` map. Methods that change it return whether they have.
+pub(super) trait AddressMap {
+    fn get(&self, key: &NameKey) -> Option<NameEntry>;
+    fn set(&mut self, key: &NameKey, entry: &NameEntry) -> bool;
+    fn remove(&mut self, key: &NameKey) -> bool;
+}
+
+/// An address in an answer to a pod.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LearnedAddress {
+    /// [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag) of the pod.
+    pub tag: u16,
+    pub address: IpAddr,
+    /// The latest one first.
+    pub names: Vec<String>,
+    /// As [`NameEntry::expires_at`], without the extensions by packets.
+    pub expires_at: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Names {
+    pods: BTreeMap<u16, PodNames>,
+    /// The pods that had rules at the last cleanup.
+    known_tags: BTreeSet<u16>,
+}
+
+#[derive(Debug, Default)]
+struct PodNames {
+    /// The oldest one first.
+    addresses: BTreeMap<u64, LearnedAddress>,
+    positions: BTreeMap<IpAddr, u64>,
+    bytes: usize,
+}
+
+impl LearnedAddress {
+    pub fn key(&self) -> NameKey {
+        NameKey { address: self.address.into(), endpoint_tag: self.tag.into() }
+    }
+
+    fn bytes(&self) -> usize {
+        ADDRESS_BYTES + self.names.iter().map(String::len).sum::<usize>()
+    }
+}
+
+impl PodNames {
+    fn push(&mut self, learned: LearnedAddress) {
+        let position = self.addresses.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.bytes += learned.bytes();
+        self.positions.insert(learned.address, position);
+        self.addresses.insert(position, learned);
+    }
+
+    fn take(&mut self, address: IpAddr) -> Option<LearnedAddress> {
+        let learned = self.addresses.remove(&self.positions.remove(&address)?)?;
+        self.bytes -= learned.bytes();
+        Some(learned)
+    }
+
+    /// Forgets the oldest address. Returns whether it was in the map; `None` without addresses.
+    fn evict(&mut self, map: &mut impl AddressMap) -> Option<bool> {
+        let oldest = self.addresses.first_key_value()?.1.address;
+        Some(map.remove(&self.take(oldest)?.key()))
+    }
+}
+
+impl Names {
+    /// The reverse of [`Names::list`].
+    pub(super) fn restore(all: Vec<LearnedAddress>) -> Self {
+        let mut names = Self::default();
+        for learned in all {
+            names.pods.entry(learned.tag).or_default().push(learned);
+        }
+        names.known_tags = names.pods.keys().copied().collect();
+        names
+    }
+
+    pub(super) fn list(&self) -> Vec<LearnedAddress> {
+        self.pods.values().flat_map(|pod| pod.addresses.values().cloned()).collect()
+    }
+
+    /// Notes the addresses of a name. Returns false if the map has refused one that the pod may connect to.
+    pub(super) fn learn(
+        &mut self,
+        map: &mut impl AddressMap,
+        (tag, rules): (u16, &RuleSet),
+        name: &str,
+        addresses: &[IpAddr],
+        expires_at: u32,
+    ) -> bool {
+        let selectors: Vec<_> = rules.selectors(name).collect();
+        addresses.iter().map(IpAddr::to_canonical).all(|address| {
+            let pod = self.pods.entry(tag).or_default();
+            let mut learned =
+                pod.take(address).unwrap_or(LearnedAddress { tag, address, names: Vec::new(), expires_at });
+            if learned.names.first().is_none_or(|latest| latest != name) {
+                learned.names.retain(|other| other != name);
+                learned.names.truncate(MAX_NAMES - 1);
+                learned.names.insert(0, name.to_owned());
+            }
+            learned.expires_at = learned.expires_at.max(expires_at);
+            while pod.bytes + learned.bytes() > QUOTA && pod.evict(map).is_some() {}
+            let key = learned.key();
+            let is_written = allow(map, &key, rules, &selectors, expires_at)
+                || self.make_room(map) && allow(map, &key, rules, &selectors, expires_at);
+            self.pods.entry(tag).or_default().push(learned);
+            is_written
+        })
+    }
+
+    /// Removes an entry of the pod with the most addresses from the full map.
+    fn make_room(&mut self, map: &mut impl AddressMap) -> bool {
+        while let Some(was_in_map) =
+            self.pods.values_mut().max_by_key(|pod| pod.positions.len()).and_then(|pod| pod.evict(map))
+        {
+            if was_in_map {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Lets a pod connect to the addresses that it knows already, if its new rules allow their names.
+    pub(super) fn apply_rules(&self, map: &mut impl AddressMap, tag: u16, rules: &RuleSet, now: u32) {
+        for learned in self.pods.get(&tag).into_iter().flat_map(|pod| pod.addresses.values()) {
+            let expires_at =
+                map.get(&learned.key()).map_or(0, |entry| entry.expires_at).max(learned.expires_at);
+            if now <= expires_at {
+                let selectors: Vec<_> = learned.names.iter().flat_map(|name| rules.selectors(name)).collect();
+                // If the map is full, the next answer makes room.
+                allow(map, &learned.key(), rules, &selectors, expires_at);
+            }
+        }
+    }
+
+    /// Removes expired addresses, and those of pods that had no rules at this call and the one before.
+    pub(super) fn clean_up(
+        &mut self,
+        map: &mut impl AddressMap,
+        entries: Vec<(NameKey, NameEntry)>,
+        tags: &BTreeSet<u16>,
+        now: u32,
+    ) {
+        let before = std::mem::replace(&mut self.known_tags, tags.clone());
+        let exists = |tag: u16| tags.contains(&tag) || before.contains(&tag);
+        for (key, entry) in entries {
+            if entry.expires_at < now || !u16::try_from(key.endpoint_tag).is_ok_and(exists) {
+                map.remove(&key);
+            }
+        }
+        self.pods.retain(|tag, pod| {
+            let expired = pod
+                .addresses
+                .values()
+                .filter(|learned| learned.expires_at < now && map.get(&learned.key()).is_none());
+            for address in expired.map(|learned| learned.address).collect::<Vec<_>>() {
+                pod.take(address);
+            }
+            exists(*tag) && !pod.addresses.is_empty()
+        });
+    }
+}
+
+/// Adds selectors to the entry of an address. Returns false if the map refuses that.
+fn allow(
+    map: &mut impl AddressMap,
+    key: &NameKey,
+    rules: &RuleSet,
+    selectors: &[&NameSelector],
+    expires_at: u32,
+) -> bool {
+    if selectors.is_empty() {
+        return true;
+    }
+    let before = map.get(key).unwrap_or_default();
+    let mut entry = NameEntry { expires_at: expires_at.max(before.expires_at), ..before };
+    for selector in selectors {
+        if !entry.selectors.iter().any(|number| rules.ports_of(*number) == Some(selector.ports)) {
+            // Selectors of earlier rules stay while there is room, because the maps may still have those rules.
+            let place = entry.selectors.iter().rposition(|number| rules.ports_of(*number).is_none());
+            entry.selectors[..=place.unwrap_or(NameEntry::SELECTORS - 1)].rotate_right(1);
+            entry.selectors[0] = selector.number;
+        }
+    }
+    entry == before || map.set(key, &entry)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use landbridge_agent_mesh::DnsRules;
+
+    use super::*;
+
+    /// Entries, and how many fit.
+    struct Map(BTreeMap<NameKey, NameEntry>, usize);
+
+    impl AddressMap for Map {
+        fn get(&self, key: &NameKey) -> Option<NameEntry> {
+            self.0.get(key).copied()
+        }
+
+        fn set(&mut self, key: &NameKey, entry: &NameEntry) -> bool {
+            (self.0.len() < self.1 || self.0.contains_key(key)).then(|| self.0.insert(*key, *entry)).is_some()
+        }
+
+        fn remove(&mut self, key: &NameKey) -> bool {
+            self.0.remove(key).is_some()
+        }
+    }
+
+    impl Map {
+        fn selectors(&self, tag: u32, number: u32) -> Vec<u32> {
+            let entry =
+                self.get(&NameKey { address: address(number).into(), endpoint_tag: tag }).unwrap_or_default();
+            entry.selectors.into_iter().take_while(|selector| *selector != 0).collect()
+        }
+    }
+
+    fn address(number: u32) -> IpAddr {
+        Ipv4Addr::from(number).into()
+    }
+
+    /// Each selector is a pattern, its number, and its ports.
+    fn rules(selectors: &[(&str, u32, u32)]) -> RuleSet {
+        let selector = |&(text, number, ports): &(&str, _, _)| {
+            (text.to_owned().try_into().unwrap(), NameSelector { number, ports })
+        };
+        RuleSet::new(DnsRules { selectors: selectors.iter().map(selector).collect(), ..DnsRules::default() })
+    }
+
+    #[test]
+    fn an_address_has_a_selector_for_each_list_of_ports_also_of_later_rules() {
+        let (mut names, mut map) = (Names::default(), Map(BTreeMap::new(), 10));
+        let first = rules(&[("a.x.io", 1, 443), ("*.x.io", 2, 443), ("b.x.io", 3, 22)]);
+        for (name, number) in [("a.x.io", 1), ("b.x.io", 1), ("y.io", 2)] {
+            assert!(names.learn(&mut map, (7, &first), name, &[address(number)], 100));
+        }
+        assert_eq!(
+            [map.selectors(7, 1), map.selectors(7, 2), map.selectors(8, 1)],
+            [vec![3, 1], vec![], vec![]]
+        );
+        let second = rules(&[("*", 4, 443)]);
+        names = Names::restore(names.list());
+        names.apply_rules(&mut map, 7, &second, 101);
+        assert_eq!(map.selectors(7, 2), [0; 0], "it has expired");
+        names.apply_rules(&mut map, 7, &second, 100);
+        assert_eq!([map.selectors(7, 1), map.selectors(7, 2)], [vec![4, 3, 1], vec![4]]);
+
+        // Packets have extended one.
+        map.0.values_mut().next().unwrap().expires_at = 200;
+        let mut clean_up = |tags: &[u16]| {
+            let entries = map.0.clone().into_iter().collect();
+            names.clean_up(&mut map, entries, &tags.iter().copied().collect(), 150);
+            (map.0.len(), names.list().len())
+        };
+        assert_eq!([clean_up(&[7]), clean_up(&[]), clean_up(&[])], [(1, 1), (1, 1), (0, 0)]);
+    }
+
+    #[test]
+    fn a_name_with_endless_addresses_costs_only_its_own_pod() {
+        for size in [100, usize::MAX] {
+            let (mut names, mut map, rules) =
+                (Names::default(), Map(BTreeMap::new(), size), rules(&[("*", 1, 0)]));
+            assert!(names.learn(&mut map, (1, &rules), "x.io", &[address(1)], 100));
+            for number in 1..10_000 {
+                assert!(names.learn(&mut map, (2, &rules), "s3.io", &[address(number)], 100));
+                assert_eq!(map.selectors(2, number), [1]);
+            }
+            assert!(names.learn(&mut map, (3, &rules), "x.io", &[address(1)], 100));
+            assert!(map.0.len() < 5000 && map.0.len() == names.list().len());
+            assert_eq!([map.selectors(1, 1), map.selectors(3, 1)], [[1], [1]]);
+        }
+    }
+}

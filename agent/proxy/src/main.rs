@@ -1,0 +1,20 @@
+//! The proxy of a node.
+
+use std::process::ExitCode;
+
+use clap::Parser;
+use landbridge_proxy::Args;
+use tracing::error;
+
+fn main() -> ExitCode {
+    let args = Args::parse();
+    if let Err(error) = args.log.init() {
+        eprintln!("{error:#}");
+        return ExitCode::from(2);
+    }
+    if let Err(error) = landbridge_proxy::run(&args) {
+        error!(error = format!("{error:#}"), "proxy failed");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}

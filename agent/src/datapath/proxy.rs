@@ -1,0 +1,195 @@
+//! Gives the node's [proxy](landbridge_proxy) its namespace and its rules, and starts one if none runs.
+
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{env, io};
+
+use anyhow::Context as _;
+use landbridge_agent_mesh::ProxyRules;
+use landbridge_bpf_loader::{Datapath, ProxyMaps};
+use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
+use landbridge_kvstore_schema::ProxyState;
+use landbridge_proxy::control::{DnsDenial, Folder, Handover, Request, Sender, Settings};
+use landbridge_proxy::dns;
+use rustix::net::getsockname;
+use tokio::net::UnixListener;
+use tokio::task::block_in_place;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::host::netlink::Netlink;
+use crate::host::proxy_namespace::{self, PROXY_INTERFACE};
+use crate::host::{files, sysctl};
+
+/// How often the proxy is checked while pods need it.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two starts.
+const START_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The reconciler's side of the proxy.
+pub(crate) struct ProxyKeeper {
+    folder: Folder,
+    maps: ProxyMaps,
+    denial: DnsDenial,
+    /// The rules in the file. `None` until it is written.
+    rules: Option<Arc<ProxyRules>>,
+    /// The proxies that this agent has started, and that have not ended.
+    children: Vec<Child>,
+    /// `None` before the first start.
+    last_start: Option<Instant>,
+    next_check: Instant,
+    /// An earlier agent has started the one that runs.
+    is_outdated: bool,
+}
+
+/// Hands the namespace and the sockets to proxies without a predecessor. It holds the sockets, so that no query is lost between
+/// two of them.
+pub(crate) struct HandoverServer {
+    listener: UnixListener,
+    handover: Handover,
+}
+
+impl ProxyKeeper {
+    /// Keeps the namespace of a proxy that runs, or creates one.
+    ///
+    /// # Errors
+    /// If the kernel refuses a step, or the folder is not writable.
+    pub(crate) async fn set_up(
+        (folder, denial): (Folder, DnsDenial),
+        netlink: &Netlink,
+        datapath: &mut Datapath,
+        (mtu, has_ipv6): (u32, bool),
+    ) -> anyhow::Result<(Self, HandoverServer)> {
+        let mut maps = datapath.take_proxy_maps().context("the maps of the proxy are in use")?;
+        let known = maps.proxy()?.interface;
+        let fits = netlink
+            .interface(PROXY_INTERFACE)
+            .await?
+            .is_some_and(|found| (found.index, found.mtu) == (known, mtu));
+        let running = block_in_place(|| Handover::request(&folder.proxy_socket())).ok().filter(|_| fits);
+        let own = Sender { version: env!("CARGO_PKG_VERSION").to_owned(), is_supervised: false };
+        let is_outdated =
+            running.as_ref().is_some_and(|running| !running.sender.is_supervised && running.sender != own);
+        let (namespace, listeners) = if let Some(Handover { namespace, mut listeners, .. }) = running {
+            // The proxy closes the others when no rule has their port.
+            listeners.retain(|socket| {
+                let address =
+                    getsockname(socket).ok().and_then(|address| std::net::SocketAddr::try_from(address).ok());
+                address.is_some_and(|address| address.port() == dns::PORT)
+            });
+            (namespace, listeners)
+        } else {
+            maps.set_proxy(Proxy::default())?;
+            // A proxy that still runs ends then. No successor may get its namespace.
+            let _ = std::fs::remove_file(folder.proxy_socket());
+            netlink.remove_link(PROXY_INTERFACE).await?;
+            block_in_place(|| datapath.detach_endpoint(PROXY_INTERFACE))?;
+            block_in_place(|| proxy_namespace::create(mtu, has_ipv6))?
+        };
+        sysctl::set_ipv6(PROXY_INTERFACE, false)?;
+        block_in_place(|| datapath.attach_endpoint(PROXY_INTERFACE))?;
+        let interface = netlink.existing(PROXY_INTERFACE).await?.index;
+        netlink.set_up(interface, None).await?;
+        maps.set_proxy(Proxy { interface, ..maps.proxy()? })?;
+        let [first, second] = maps.fds().map(|fd| fd.try_clone_to_owned());
+        let handover = Handover { sender: own, namespace, maps: [first?, second?], listeners };
+        let path = folder.agent_socket();
+        let listener =
+            folder.listen(&path).with_context(|| format!("cannot listen at {}", path.display()))?;
+        let (children, next_check) = (Vec::new(), Instant::now());
+        let keeper =
+            Self { folder, maps, denial, rules: None, children, last_start: None, next_check, is_outdated };
+        Ok((keeper, HandoverServer { listener, handover }))
+    }
+
+    /// Gives the proxy new rules. Call it before the maps get them. Returns false if that has to be repeated.
+    pub(crate) fn publish(&mut self, rules: &Arc<ProxyRules>) -> bool {
+        if self.rules.as_ref().is_some_and(|known| Arc::ptr_eq(known, rules) || known == rules) {
+            self.rules = Some(Arc::clone(rules));
+            return true;
+        }
+        let (path, settings) =
+            (self.folder.rules(), Settings { rules: ProxyRules::clone(rules), dns_denial: self.denial });
+        let written = serde_json::to_vec(&settings)
+            .map_err(io::Error::from)
+            .and_then(|text| files::replace(&path, &text, 0o600));
+        if let Err(error) = &written {
+            warn!(%error, path = %path.display(), "the proxy keeps its rules, retrying");
+        } else {
+            (self.rules, self.next_check) = (Some(Arc::clone(rules)), Instant::now());
+            self.check();
+        }
+        written.is_ok()
+    }
+
+    /// When to call [`ProxyKeeper::check`]. `None` while no pod needs the proxy.
+    pub(crate) fn next_check(&self) -> Option<Instant> {
+        self.rules.as_ref().filter(|rules| !rules.pods.is_empty()).map(|_| self.next_check)
+    }
+
+    /// Starts a proxy if pods need one, and none has shown a sign of life for a second. Queries wait for a further second.
+    pub(crate) fn check(&mut self) {
+        let now = Instant::now();
+        if self.next_check().is_none_or(|next| now < next) {
+            return;
+        }
+        self.next_check = now + CHECK_INTERVAL;
+        self.children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        let is_late =
+            self.maps.proxy().is_ok_and(|proxy| proxy.alive_until < ProxyMaps::now() + ProxyMaps::time(1));
+        if !is_late && !self.is_outdated || self.last_start.is_some_and(|last| now < last + START_INTERVAL) {
+            return;
+        }
+        if let Err(error) = self.start() {
+            warn!(error = format!("{error:#}"), "cannot start the proxy, which rules for DNS need");
+        }
+        (self.last_start, self.is_outdated) = (Some(now), false);
+    }
+
+    fn start(&mut self) -> anyhow::Result<()> {
+        for hanging in &mut self.children {
+            hanging.kill()?;
+        }
+        let program = env::current_exe()?.with_file_name("landbridge-proxy");
+        let mut command = Command::new(&program);
+        // Signals for the agent's group do not reach it.
+        command.arg("--dir").arg(&self.folder.0).stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
+        let child = command.spawn().with_context(|| program.display().to_string())?;
+        info!(pid = child.id(), "started the proxy");
+        self.children.push(child);
+        // The first queries wait for it. If it keeps failing, they do not.
+        Ok(if self.last_start.is_none() { self.maps.keep_alive() } else { Ok(()) }?)
+    }
+
+    pub(crate) fn is_alive(&self) -> bool {
+        self.maps.is_alive()
+    }
+
+    pub(crate) fn address(&self, key: &NameKey) -> Option<NameEntry> {
+        self.maps.address(key)
+    }
+}
+
+/// Returns the state for the report of the node.
+pub(crate) fn proxy_state(keeper: Option<&ProxyKeeper>, rules: &ProxyRules) -> ProxyState {
+    match (rules.pods.is_empty(), keeper.is_some_and(ProxyKeeper::is_alive)) {
+        (true, _) => ProxyState::Unused,
+        (false, true) => ProxyState::Running,
+        (false, false) => ProxyState::Stopped,
+    }
+}
+
+impl HandoverServer {
+    /// Runs until the future is dropped.
+    pub(crate) async fn run(self) -> io::Result<()> {
+        loop {
+            let (mut stream, _) = self.listener.accept().await?;
+            if Request::read(&mut stream).await == Some(Request::Handover) {
+                // The proxy asks again.
+                let _ = self.handover.send(&stream);
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The names by which pods know addresses outside of the mesh. Pure.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use landbridge_agent_mesh::AddressName;
+use landbridge_proxy::dns::DnsEvent;
+
+use super::{Flow, FlowDetails, FlowEndpoint};
+
+/// Addresses in a generation. Those that no flow has had during two of them are forgotten.
+const GENERATION_LEN: usize = 8192;
+
+/// By the address of the pod, and the address outside. So a pod names addresses only in its own flows.
+type Generation = HashMap<(IpAddr, IpAddr), Arc<AddressName>>;
+
+#[derive(Debug, Default)]
+pub(super) struct HostNames {
+    recent: Generation,
+    older: Generation,
+}
+
+impl HostNames {
+    /// Notes the addresses in an answer. `addresses_of` returns all addresses of the pod that has one.
+    pub(super) fn learn<I: Iterator<Item = IpAddr>>(
+        &mut self,
+        event: &DnsEvent,
+        addresses_of: impl Fn(IpAddr) -> I,
+    ) {
+        let Some(answer) = event.answer.as_ref().filter(|answer| !answer.addresses.is_empty()) else {
+            return;
+        };
+        let name = Arc::new(AddressName::Host(event.question.name.clone()));
+        for pod in addresses_of(event.client.ip()) {
+            for address in answer.addresses.iter().filter(|address| address.is_ipv4() == pod.is_ipv4()) {
+                self.insert((pod, *address), Arc::clone(&name));
+            }
+        }
+    }
+
+    /// Names the end of a flow that is outside.
+    pub(super) fn apply(&mut self, flow: &mut Flow) {
+        let (FlowDetails::Packet(_), Some(source), Some(destination)) =
+            (&flow.details, &mut flow.source, &mut flow.destination)
+        else {
+            return;
+        };
+        let (from, to) = (source.address, destination.address);
+        self.name(from, destination);
+        self.name(to, source);
+    }
+
+    fn name(&mut self, pod: IpAddr, end: &mut FlowEndpoint) {
+        if end.name.as_deref().is_some_and(|name| !matches!(name, AddressName::Range(_))) {
+            return;
+        }
+        let key = (pod, end.address);
+        if let Some(name) = self.older.remove(&key) {
+            self.insert(key, name);
+        }
+        if let Some(name) = self.recent.get(&key) {
+            end.name = Some(Arc::clone(name));
+        }
+    }
+
+    fn insert(&mut self, key: (IpAddr, IpAddr), name: Arc<AddressName>) {
+        if self.recent.len() >= GENERATION_LEN {
+            self.older = std::mem::take(&mut self.recent);
+        }
+        self.older.remove(&key);
+        self.recent.insert(key, name);
+    }
+}

@@ -1,0 +1,58 @@
+//! `CiliumCIDRGroup`: a list of CIDRs that policies refer to.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use landbridge_kvstore_schema::{IpPrefix, ObjectName};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::fields::{FieldError, FieldPath, Warnings, addresses, labels, object_name};
+use super::policy::parse;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CidrGroup {
+    pub name: ObjectName,
+    pub labels: BTreeMap<String, String>,
+    pub cidrs: Vec<IpPrefix>,
+    /// Whether some of them cannot be read. A rule that denies the group then denies all addresses.
+    pub is_damaged: bool,
+}
+
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct CidrGroupSpec {
+    #[serde(rename = "externalCIDRs")]
+    external_cidrs: Vec<String>,
+}
+
+impl CidrGroup {
+    /// # Errors
+    /// [`FieldError`] if its name or its labels are invalid.
+    pub fn from_kubernetes(object: &Value, warnings: &mut Warnings) -> Result<Self, FieldError> {
+        let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
+        let (path, before) = (FieldPath::of(&["spec"]), warnings.len());
+        let mut refuse =
+            |error: FieldError| {
+                warnings.push(error.path.error(format!(
+                    "{}; rules that deny this group deny all addresses outside",
+                    error.message
+                )));
+            };
+        let texts = parse::<CidrGroupSpec>(&path, &object["spec"])
+            .map(|spec| spec.external_cidrs)
+            .map_err(&mut refuse);
+        let (texts, path) = (texts.unwrap_or_default(), path.field("externalCIDRs"));
+        let cidrs = texts
+            .iter()
+            .enumerate()
+            .filter_map(|(at, text)| addresses(&path.index(at), text).map_err(&mut refuse).ok());
+        let cidrs = cidrs.collect();
+        Ok(Self {
+            name: object_name(&metadata)?,
+            labels: labels(metadata.labels)?,
+            cidrs,
+            is_damaged: warnings.len() > before,
+        })
+    }
+}

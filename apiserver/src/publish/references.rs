@@ -1,0 +1,95 @@
+//! Replaces the [references](PeerReference) of policies by services and addresses.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::{
+    IpPrefix, LabelOperator, PeerReference, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
+};
+
+use crate::objects::{CidrGroup, Objects};
+
+pub(super) fn references(policy: &Policy) -> impl Iterator<Item = &PeerReference> {
+    policy.ingress.iter().chain(&policy.egress).flatten().flat_map(|rule| &rule.references)
+}
+
+/// Returns the problems, each as the end of a sentence about the policy.
+pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
+    let mut problems = Vec::new();
+    for rule in policy.ingress.iter_mut().chain(&mut policy.egress).flatten() {
+        for reference in std::mem::take(&mut rule.references) {
+            match reference {
+                PeerReference::Services(selector, namespace) => {
+                    let services = objects.services.values().filter(|service| {
+                        namespace.as_ref().is_none_or(|namespace| *namespace == service.name.namespace)
+                            && selects(&selector, &service.labels)
+                    });
+                    let names = services.map(|service| service.name.clone());
+                    rule.services.extend(
+                        names.map(|name| ServiceName { namespace: Some(name.namespace), name: name.name }),
+                    );
+                }
+                PeerReference::CidrGroup(name, except) => match objects.cidr_groups.get(&name) {
+                    Some(group) => add_group(rule, group, &except),
+                    None => problems.push(format!(
+                        "refers to CiliumCIDRGroup {name}, which does not exist and selects nothing"
+                    )),
+                },
+                PeerReference::CidrGroups(selector, except) => {
+                    for group in
+                        objects.cidr_groups.values().filter(|group| selects(&selector, &group.labels))
+                    {
+                        add_group(rule, group, &except);
+                    }
+                }
+                PeerReference::Nodes(selector) => {
+                    for node in objects.nodes.values().filter(|node| selects(&selector, &node.labels)) {
+                        // Through the tunnel, a node sends from the address of its router.
+                        let routers =
+                            node.router().map(IpAddr::V4).into_iter().chain(node.router6().map(IpAddr::V6));
+                        let ranges = node
+                            .addresses
+                            .iter()
+                            .map(|address| address.ip)
+                            .chain(routers)
+                            .map(IpPrefix::host);
+                        let peers = ranges.map(|range| PolicyPeer::Addresses {
+                            range,
+                            except: Vec::new(),
+                            mesh: true,
+                        });
+                        rule.peers.get_or_insert_default().extend(peers);
+                    }
+                }
+            }
+        }
+    }
+    problems
+}
+
+fn add_group(rule: &mut PolicyRule, group: &CidrGroup, except: &[IpPrefix]) {
+    let has =
+        |range: &IpPrefix, inner: &IpPrefix| range.len() <= inner.len() && range.contains(inner.network());
+    let ranges = group.cidrs.iter().filter(|range| !except.iter().any(|exception| has(exception, range)));
+    let peers = ranges.map(|range| {
+        let except = except.iter().filter(|exception| has(range, exception)).copied().collect();
+        PolicyPeer::Addresses { range: *range, except, mesh: false }
+    });
+    let unknown = (rule.deny && group.is_damaged)
+        .then_some(PolicyPeer::Entity(landbridge_kvstore_schema::Entity::World));
+    rule.peers.get_or_insert_default().extend(peers.chain(unknown));
+}
+
+/// These objects have no identities, so the source of a key does not matter.
+fn selects(selector: &Selector, labels: &BTreeMap<String, String>) -> bool {
+    selector.expressions.iter().all(|expression| {
+        let label = labels.get(&expression.key.key);
+        let is_listed = label.is_some_and(|value| expression.values.contains(value));
+        match expression.operator {
+            LabelOperator::In => is_listed,
+            LabelOperator::NotIn => !is_listed,
+            LabelOperator::Exists => label.is_some(),
+            LabelOperator::DoesNotExist => label.is_none(),
+        }
+    })
+}

@@ -1,0 +1,110 @@
+//! The maps that the proxy writes. It gets them as file descriptors, and needs no access to the pins.
+
+use std::fmt;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+
+use aya::Ebpf;
+use aya::maps::{Array, HashMap, IterableMap as _, Map, MapData};
+use landbridge_bpf_maps::{NAMED_ADDRESSES_LEN, NameEntry, NameKey, Proxy};
+use landbridge_bpf_verdict::conntrack::coarse_time;
+
+use crate::batch;
+use crate::datapath_maps::take;
+use crate::error::{DatapathError, MapError};
+use crate::map_specs::{NAMED_ADDRESSES, PROXY};
+use crate::map_usage::now;
+
+/// The maps `PROXY` and `NAMED_ADDRESSES`. The flow cache depends on neither.
+///
+/// All methods fail with [`MapError::Kernel`] if the kernel refuses the access.
+pub struct ProxyMaps {
+    proxy: Array<MapData, Proxy>,
+    addresses: HashMap<MapData, NameKey, NameEntry>,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the type has them")]
+impl ProxyMaps {
+    pub(crate) fn take(object: &mut Ebpf) -> Result<Self, DatapathError> {
+        Ok(Self::new(take(object, PROXY)?, take(object, NAMED_ADDRESSES)?)?)
+    }
+
+    fn new(proxy: Map, addresses: Map) -> Result<Self, MapError> {
+        Ok(Self {
+            proxy: proxy.try_into().map_err(MapError::reading(PROXY))?,
+            addresses: addresses.try_into().map_err(MapError::reading(NAMED_ADDRESSES))?,
+        })
+    }
+
+    /// The reverse of [`ProxyMaps::fds`].
+    pub fn from_fds([proxy, addresses]: [OwnedFd; 2]) -> Result<Self, MapError> {
+        let proxy = MapData::from_fd(proxy).map_err(MapError::reading(PROXY))?;
+        let addresses = MapData::from_fd(addresses).map_err(MapError::reading(NAMED_ADDRESSES))?;
+        Self::new(Map::Array(proxy), Map::HashMap(addresses))
+    }
+
+    pub fn fds(&self) -> [BorrowedFd<'_>; 2] {
+        [self.proxy.map(), self.addresses.map()].map(|map| map.fd().as_fd())
+    }
+
+    /// The present time, in the unit of these maps.
+    #[must_use]
+    pub fn now() -> u32 {
+        coarse_time(now())
+    }
+
+    pub fn proxy(&self) -> Result<Proxy, MapError> {
+        self.proxy.get(&0, 0).map_err(MapError::reading(PROXY))
+    }
+
+    /// Whether the programs send packets to the proxy.
+    #[must_use]
+    pub fn is_alive(&self) -> bool {
+        self.proxy().is_ok_and(|proxy| Self::now() < proxy.alive_until)
+    }
+
+    /// Lets the programs send packets to the proxy for the next two seconds.
+    pub fn keep_alive(&mut self) -> Result<(), MapError> {
+        self.set_proxy(Proxy { alive_until: Self::now() + Self::time(2), ..self.proxy()? })
+    }
+
+    /// Converts seconds to the unit of these maps, rounded up.
+    #[must_use]
+    pub const fn time(seconds: u32) -> u32 {
+        coarse_time(seconds as u64 * 1_000_000_000) + 1
+    }
+
+    pub fn set_proxy(&mut self, proxy: Proxy) -> Result<(), MapError> {
+        self.proxy.set(0, proxy, 0).map_err(|source| MapError::writing(PROXY, 1, source))
+    }
+
+    /// `None` also after an error.
+    #[must_use]
+    pub fn address(&self, key: &NameKey) -> Option<NameEntry> {
+        self.addresses.get(key, 0).ok()
+    }
+
+    /// It also fails if the map is full.
+    pub fn set_address(&mut self, key: &NameKey, entry: &NameEntry) -> Result<(), MapError> {
+        self.addresses
+            .insert(key, entry, 0)
+            .map_err(|source| MapError::writing(NAMED_ADDRESSES, NAMED_ADDRESSES_LEN, source))
+    }
+
+    /// Returns whether there was an entry.
+    pub fn remove_address(&mut self, key: &NameKey) -> bool {
+        self.addresses.remove(key).is_ok()
+    }
+
+    pub fn addresses(&self) -> Result<Vec<(NameKey, NameEntry)>, MapError> {
+        let mut all = Vec::new();
+        batch::read(self.addresses.map().fd().as_fd(), |key, entry| all.push((key, entry)))
+            .map_err(|source| MapError::reading(NAMED_ADDRESSES)(source.into()))?;
+        Ok(all)
+    }
+}
+
+impl fmt::Debug for ProxyMaps {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ProxyMaps").finish_non_exhaustive()
+    }
+}

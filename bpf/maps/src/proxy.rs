@@ -1,0 +1,73 @@
+//! The node's proxy, and the addresses that pods have learned from DNS.
+//!
+//! ```text
+//!  pod ── query ──► proxy ── query, as the pod ──► DNS server
+//!  pod ◄─ answer ── proxy ◄─ answer ──────────────
+//!                     └─► NAMED_ADDRESSES ─► the pod may connect to these addresses
+//! ```
+
+use crate::Address;
+
+/// Number of entries of the `NAMED_ADDRESSES` map.
+pub const NAMED_ADDRESSES_LEN: u32 = 1 << 18;
+/// Number of entries of the `PROXY_BUDGETS` map, a power of two.
+pub const PROXY_BUDGETS_LEN: u32 = 1 << 12;
+
+/// Where the proxy is. The only value of the `PROXY` map, a `BPF_MAP_TYPE_ARRAY`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Proxy {
+    /// Index of the node's end of the veth pair to the proxy's network namespace; 0 without one.
+    pub interface: u32,
+    /// The proxy counts as stopped from then on. In the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry).
+    pub alive_until: u32,
+}
+
+impl Proxy {
+    /// MAC address of the proxy's end of the pair.
+    pub const MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 1];
+    /// MAC address of the node's end.
+    pub const HOST_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 2];
+    /// The proxy sends from this port and higher ones, above those that Linux selects for pods.
+    pub const FIRST_PORT: u16 = 61_000;
+}
+
+/// The datagrams that a pod has sent to the proxy in the present eighth of a second. Value of the `PROXY_BUDGETS` map, a
+/// `BPF_MAP_TYPE_ARRAY` whose index is the end of [`Endpoint::id`](crate::Endpoint::id).
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ProxyBudget {
+    pub time: u32,
+    pub datagrams: u32,
+}
+
+impl ProxyBudget {
+    /// About 3,800 a second. All pods share the queue of the proxy's socket, which has room for several times as many.
+    pub const DATAGRAMS: u32 = 512;
+}
+
+/// An address that a pod has learned. Key of the `NAMED_ADDRESSES` map, a `BPF_MAP_TYPE_HASH`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NameKey {
+    pub address: Address,
+    /// [`Endpoint::tag`](crate::Endpoint::tag) of the pod.
+    pub endpoint_tag: u32,
+}
+
+/// The `toFQDNs` selectors that match the names of an address. Value of the `NAMED_ADDRESSES` map.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NameEntry {
+    /// New connections are allowed until then; the programs extend it while there are packets. In the unit of
+    /// [`Proxy::alive_until`].
+    pub expires_at: u32,
+    /// Numbers from [`identity::FIRST_NAME`](crate::identity::FIRST_NAME), one for each different list of ports. Then zeros.
+    pub selectors: [u32; Self::SELECTORS],
+}
+
+impl NameEntry {
+    pub const SELECTORS: usize = 7;
+    /// An address stays for a minute after its TTL and after its last packet. Java keeps each answer for 30 s.
+    pub const GRACE: u32 = 448;
+}

@@ -1,0 +1,54 @@
+{{- if .Values.proxy.enabled }}
+# Enforces rules for DNS. It gets its rules and its network namespace from the agent, and works on while that restarts.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: landbridge-proxy
+  namespace: {{ .Release.Namespace }}
+  labels: {app.kubernetes.io/name: landbridge-proxy, app.kubernetes.io/part-of: landbridge}
+spec:
+  selector: {matchLabels: {app.kubernetes.io/name: landbridge-proxy}}
+  # The new pod takes the sockets over from the old one.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: "10%", maxUnavailable: 0}
+  minReadySeconds: 3
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: landbridge-proxy, app.kubernetes.io/part-of: landbridge}
+    spec:
+      automountServiceAccountToken: false
+      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      priorityClassName: {{ toJson .Values.priorityClassName }}
+      # It needs no address, and leaves this network at its start.
+      hostNetwork: true
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations:
+        - {key: node.kubernetes.io/not-ready, operator: Exists}
+        - {key: node.kubernetes.io/unreachable, operator: Exists}
+        {{- range .Values.tolerations }}
+        - {{ toJson . }}
+        {{- end }}
+      terminationGracePeriodSeconds: 10
+      securityContext:
+        seccompProfile: {type: RuntimeDefault}
+        # With SELinux, only this type may write to host paths.
+        seLinuxOptions: {type: spc_t}
+      containers:
+        - name: proxy
+          image: {{ include "landbridge.image" . | quote }}
+          imagePullPolicy: {{ toJson .Values.image.pullPolicy }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          command: [/usr/bin/landbridge-proxy, --supervised]
+          resources: {{ toJson .Values.proxy.resources }}
+          securityContext:
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+              # It drops SYS_ADMIN after it has entered its network namespace.
+              add: [NET_RAW, SYS_ADMIN]
+          volumeMounts:
+            - {name: run, mountPath: /run/landbridge/proxy}
+      volumes:
+        - {name: run, hostPath: {path: /run/landbridge/proxy, type: DirectoryOrCreate}}
+{{- end }}
