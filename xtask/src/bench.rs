@@ -54,7 +54,12 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         }
         build("landbridge-demo", &workspace::root())?;
     }
-    if ["kubernetes", "failover", "flows", "mesh"].iter().any(|name| args.name == *name) {
+    if args.name == "dns" {
+        for package in ["landbridge-demo", "landbridge-proxy"] {
+            build(package, &workspace::root())?;
+        }
+    }
+    if ["dns", "kubernetes", "failover", "flows", "mesh"].iter().any(|name| args.name == *name) {
         for package in ["landbridge-agent", "landbridge-apiserver", "clusterctl"] {
             build(package, &workspace::root())?;
         }

@@ -6,6 +6,7 @@
 
 mod datapath;
 mod datapath_programs;
+mod dns;
 mod earlier_build;
 mod failover;
 mod flows;
@@ -51,6 +52,7 @@ Examples:
 enum Bench {
     Datapath(datapath::Args),
     DatapathPrograms(datapath_programs::Args),
+    Dns(dns::Args),
     Failover(failover::Args),
     Flows(flows::Args),
     Kubernetes(kubernetes::Args),
@@ -91,6 +93,7 @@ fn run(args: Args) -> Result<()> {
     let report: Report = match args.bench {
         Bench::Datapath(datapath) => datapath.measure()?,
         Bench::DatapathPrograms(programs) => programs.measure()?,
+        Bench::Dns(dns) => dns.measure()?,
         Bench::Failover(failover) => failover.measure()?,
         Bench::Flows(flows) => flows.measure()?,
         Bench::Load(side) => return side.run(),
