@@ -224,7 +224,9 @@ pub(crate) fn naive_is_peer(wanted: &PolicyPeer, peer: Peer) -> bool {
         (PolicyPeer::Entity(Entity::All), _) => true,
         (PolicyPeer::Entity(Entity::World), _) => matches!(peer, Peer::Outside(_)),
         (PolicyPeer::Entity(Entity::Cluster), _) => is_of_a || matches!(peer, Peer::Host | Peer::RemoteNode),
-        (PolicyPeer::Entity(Entity::ClusterMesh), _) => is_pod,
+        (PolicyPeer::Entity(Entity::ClusterMesh), _) => {
+            is_pod || matches!(peer, Peer::Host | Peer::RemoteNode)
+        }
         (PolicyPeer::Entity(Entity::Host), _) => matches!(peer, Peer::Host),
         (PolicyPeer::Entity(Entity::RemoteNode), _) => matches!(peer, Peer::RemoteNode),
         (PolicyPeer::Addresses { range, except, mesh }, _) => {
