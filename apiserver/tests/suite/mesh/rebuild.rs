@@ -83,12 +83,13 @@ fn agent_events(store: &KvClient) -> mpsc::UnboundedReceiver<(&'static str, Feed
 
 /// Waits until every prefix was listed, and returns the deleted keys.
 async fn wait_until_listed(events: &mut mpsc::UnboundedReceiver<(&'static str, FeedEvent)>) -> Vec<String> {
+    /// Only connected clusters use these records. They have no copy, and the leader writes them again.
+    const FOR_PEERS: [&str; 2] = ["landbridge/shared/used-cas/", "landbridge/shared/store-endpoints"];
     let (mut missing, mut deleted) = (Vec::from(AGENT_PREFIXES), Vec::new());
     while !missing.is_empty() {
         match events.recv().await.unwrap() {
             (prefix, FeedEvent::Synced { .. }) => missing.retain(|missing| *missing != prefix),
-            // Only connected clusters use this record.
-            (_, FeedEvent::Delete { key, .. }) if !key.starts_with("landbridge/shared/used-cas/") => {
+            (_, FeedEvent::Delete { key, .. }) if !FOR_PEERS.iter().any(|start| key.starts_with(start)) => {
                 deleted.push(key);
             }
             _ => {}
