@@ -213,6 +213,7 @@ impl Agent {
             network,
             uplinks,
             policy_audit_mode: config.policy_audit_mode,
+            host_policies: config.host_settings(),
             localhost_node_ports: config.services.localhost_node_ports,
             store: store_addresses(&config.store.endpoints),
         };
@@ -241,9 +242,10 @@ impl Agent {
         let (recorder, server) =
             grpc_server(&config, &view, faults.clone(), cidr, &connected, &mut registry).await?;
         let (monitor, flows, audited) =
-            Monitor::new(events, resolver, recorder, config.policy_audit_mode, config.events_per_second);
+            Monitor::new(events, resolver, recorder, config.audits_host_policies(), config.events_per_second);
         let (certificate_renewal, certificate_request) = certificate_renewal(&config, &client).unzip();
         let sockets = SocketTerminator::new(connected, view.clone(), checks);
+        let audited = config.audits_host_policies().then_some(audited);
         let sources = ReportSources {
             aborted_connections: sockets.terminated(),
             certificate_request,
@@ -253,7 +255,8 @@ impl Agent {
             faults,
             subnets,
             drained_connections,
-            audited: config.policy_audit_mode.then_some(audited),
+            audited,
+            audits_only_host: !config.policy_audit_mode,
             maps: MapPressure::new(usage, config.map_sizes)?,
         };
         let (reporter, reports) = Reporter::new(client.clone(), this_node.clone(), sources);

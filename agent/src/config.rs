@@ -1,13 +1,14 @@
 //! Command-line flags of the agent, and the settings that follow from them.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
-use landbridge_bpf_loader::maps::NodeConfig;
+use landbridge_agent_mesh::HostSettings;
+use landbridge_bpf_loader::maps::{Exemption, NodeConfig};
 use landbridge_bpf_loader::{Attachment, MapSizes};
 use landbridge_daemon::LogArgs;
 use landbridge_kvstore_client::{ClientOptions, TlsFiles};
@@ -184,6 +185,8 @@ pub struct Args {
     /// enforced.
     #[arg(long, env = "LANDBRIDGE_AGENT_POLICY_AUDIT_MODE", help_heading = "Network")]
     policy_audit_mode: bool,
+    #[command(flatten)]
+    host_policies: HostPolicyArgs,
     /// The answer to a DNS query that no policy allows
     #[arg(
         long,
@@ -275,6 +278,39 @@ pub struct ServiceArgs {
     /// Serve node ports at the loopback addresses, too, for programs on the node
     #[arg(long, env = "LANDBRIDGE_AGENT_LOCALHOST_NODE_PORTS", help_heading = "Network")]
     pub localhost_node_ports: bool,
+}
+
+/// Settings for host policies.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct HostPolicyArgs {
+    /// Like --policy-audit-mode, but only for the policies of the node itself (`nodeSelector`)
+    #[arg(
+        long = "host-policy-audit-mode",
+        env = "LANDBRIDGE_AGENT_HOST_POLICY_AUDIT_MODE",
+        help_heading = "Network"
+    )]
+    is_audited: bool,
+    /// A server that the node may call whatever its policies say (repeatable, or separated by commas)
+    ///
+    /// The store and the servers of the Kubernetes API need no entry, but a load balancer before them does. A name opens its
+    /// port at all addresses, and DNS.
+    #[arg(
+        long = "host-policy-exempt",
+        env = "LANDBRIDGE_AGENT_HOST_POLICY_EXEMPT",
+        value_name = "HOST:PORT",
+        value_delimiter = ',',
+        value_parser = |text: &str| host_and_port(text).map(|_| text.to_owned()).ok_or("use HOST:PORT, such as 10.0.0.1:6443"),
+        help_heading = "Network"
+    )]
+    exempt: Vec<String>,
+}
+
+/// Splits `HOST:PORT`, which may be part of a URL.
+fn host_and_port(text: &str) -> Option<(&str, u16)> {
+    let authority = text.split_once("://").map_or(text, |(_, rest)| rest).trim_end_matches('/');
+    let (host, port) = authority.rsplit_once(':')?;
+    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
+        .filter(|(host, port)| !host.is_empty() && *port != 0)
 }
 
 /// Settings for Hubble's clients.
@@ -443,6 +479,7 @@ pub struct Config {
     pub services: ServiceArgs,
     pub masquerade_ports: RangeInclusive<u16>,
     pub policy_audit_mode: bool,
+    pub(crate) host_policies: HostPolicyArgs,
     pub dns_denial: DnsDenial,
     /// Limit of the events that each CPU reports.
     pub events_per_second: NonZeroU32,
@@ -454,6 +491,26 @@ impl Config {
     /// The folder that the agent shares with the proxy.
     pub(crate) fn proxy_folder(&self) -> Folder {
         Folder(self.socket.with_file_name("proxy"))
+    }
+
+    /// Whether the node only reports what its own policies deny.
+    pub(crate) const fn audits_host_policies(&self) -> bool {
+        self.policy_audit_mode || self.host_policies.is_audited
+    }
+
+    /// The settings for host policies, with the connections that the agent needs.
+    pub(crate) fn host_settings(&self) -> HostSettings {
+        const DNS_PORT: u16 = 53;
+        let certificates = self.certificate_source.iter().flat_map(|source| &source.urls);
+        let servers = self.store.endpoints.iter().chain(certificates).chain(&self.host_policies.exempt);
+        let to_servers = servers.filter_map(|url| host_and_port(url)).flat_map(|(host, port)| {
+            match host.parse::<IpAddr>() {
+                Ok(address) => vec![Exemption::to(address.into(), port)],
+                Err(_) => vec![Exemption::to_any(port), Exemption::to_any(DNS_PORT)],
+            }
+        });
+        let exemptions = to_servers.chain([Exemption::between_nodes(self.server.listen.port())]).collect();
+        HostSettings { is_audited: self.audits_host_policies(), exemptions }
     }
 
     /// The settings that switch parts of the BPF programs on, as [`NodeConfig::flags`].
@@ -514,6 +571,7 @@ impl TryFrom<Args> for Config {
             services: args.services,
             masquerade_ports: args.masquerade_ports,
             policy_audit_mode: args.policy_audit_mode,
+            host_policies: args.host_policies,
             dns_denial: args.dns_denial,
             events_per_second: args.hubble.events_per_second,
             server: args.hubble.config(),

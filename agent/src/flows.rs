@@ -4,7 +4,7 @@
 //! BPF programs ─► monitor ─► flow ─┬─► recorder ─┬─► metrics
 //!                                  │             └─► ring ─┬─► hubble        `hubble`, `clusterctl observe`
 //!                                  │                       ├─► traffic       `clusterctl top`, `ui`
-//!                                  │                       └─► recent_drops  `clusterctl why`
+//!                                  │                       └─► recent_…      `clusterctl why`, `policy preview`
 //!                                  └─► a ring of its own ────► hubble        `landbridge-agent monitor`
 //! ```
 //!
@@ -15,6 +15,7 @@ pub(crate) mod clients;
 pub(crate) mod flow;
 pub(crate) mod hubble;
 pub mod monitor;
+pub(crate) mod recent_connections;
 pub(crate) mod recent_drops;
 pub(crate) mod recorder;
 pub(crate) mod ring;

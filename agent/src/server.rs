@@ -14,6 +14,7 @@ mod health;
 mod load;
 pub(crate) mod maps;
 pub(crate) mod node_api;
+mod preview;
 mod revoked;
 mod tls;
 mod trace;
@@ -32,6 +33,7 @@ use landbridge_api::hubble::observer::observer_server::ObserverServer;
 use landbridge_api::hubble::peer::peer_server::PeerServer;
 use landbridge_api::load::load_server::LoadServer;
 use landbridge_api::maps::maps_server::MapsServer;
+use landbridge_api::policies::node_policies_server::NodePoliciesServer;
 use landbridge_api::trace::trace_server::TraceServer;
 use landbridge_api::traffic::traffic_server::TrafficServer;
 use landbridge_bpf_loader::ConnectedSockets;
@@ -53,6 +55,7 @@ use self::faults::FaultService;
 use self::health::HealthService;
 use self::load::LoadService;
 use self::maps::MapService;
+use self::preview::PreviewService;
 use self::trace::TraceService;
 use crate::datapath::faults::FaultClient;
 use crate::datapath::view::NodeView;
@@ -241,6 +244,16 @@ impl GrpcServer {
             Arc::clone(&self.connected),
             stop.clone(),
         );
+        let preview = PreviewService {
+            node: Arc::clone(&self.node),
+            view: self.view.clone(),
+            flows: self.ring.clone(),
+        };
+        let preview = NodePoliciesServer::new(preview).max_decoding_message_size(preview::MAX_REQUEST_BYTES);
+        let preview = InterceptedService::new(preview, {
+            let check = check.clone();
+            move |request| with_hubble(check(request)?)
+        });
         let faults = FaultService(self.faults.clone());
         let observer = ObserverServer::new(observer).max_decoding_message_size(MAX_REQUEST_BYTES);
         let peers = PeerServer::new(peers).max_decoding_message_size(MAX_REQUEST_BYTES);
@@ -257,6 +270,7 @@ impl GrpcServer {
             .add_service(InterceptedService::new(trace, check.clone()))
             .add_service(InterceptedService::new(maps, check.clone()))
             .add_service(InterceptedService::new(load, check.clone()))
+            .add_service(preview)
             .add_service(InterceptedService::new(faults, check))
             .add_service(HealthServer::new(HealthService { stop: stop.clone() }));
         routes.routes()

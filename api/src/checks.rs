@@ -124,7 +124,8 @@ gets no changes any more.
 The log of the agent has the reason."
 
     AUDIT_MODE "M0304" Nodes "policies are enforced"
-    "The agent runs with --policy-audit-mode: it reports connections that policies deny, and lets them through.
+    "The agent runs with --policy-audit-mode or --host-policy-audit-mode: it reports connections that policies deny,
+and lets them through.
 
 Remove the flag when the reports are as you expect."
 

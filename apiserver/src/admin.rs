@@ -29,7 +29,7 @@ mod load;
 mod manifests;
 mod maps;
 mod node_cidrs;
-mod policies;
+pub mod policies;
 pub mod policy_lint;
 mod port;
 mod replace_ca;

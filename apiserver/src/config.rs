@@ -1,5 +1,6 @@
 //! Command-line flags of `serve`, and the settings that follow from them.
 
+use std::collections::BTreeSet;
 use std::env::var_os;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,6 +16,7 @@ use crate::identities::LabelFilter;
 use crate::objects::addresses::ExternalIps;
 use crate::objects::addresses::{ClusterCidrs, is_host_address_range, is_host_range, overlap, url_host};
 use crate::objects::load_balancer_pool::LoadBalancerPool;
+use crate::publish::ClusterFacts;
 use crate::store::replicas::Replicas;
 
 /// Port for clusters that have an invite.
@@ -394,6 +396,31 @@ impl Config {
 
     pub fn has_other_replicas(&self) -> bool {
         self.replicas.as_ref().is_some_and(|replicas| replicas.others().next().is_some())
+    }
+
+    /// Returns what the records of the cluster depend on, besides its objects.
+    pub fn facts(&self) -> ClusterFacts {
+        let replicas = self.replicas.as_ref();
+        ClusterFacts {
+            origin: self.origin.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            replica: replicas
+                .map_or_else(|| self.cluster().to_string(), |replicas| replicas.own().name.clone()),
+            cidrs: self.cidrs.clone(),
+            identity_labels: self.identity_labels.clone(),
+            external_ips: self.external_ips.clone(),
+            ports: self.ports(),
+        }
+    }
+
+    /// The ports at which agents, other replicas and connected clusters call this apiserver.
+    fn ports(&self) -> BTreeSet<u16> {
+        let replicas = self.replicas.iter().flat_map(|replicas| replicas.others().chain([replicas.own()]));
+        let urls = self.advertise.iter().chain(replicas.map(|replica| &replica.url));
+        let listening =
+            [Some(self.listen), Some(self.join_listen), self.certificate_listen, self.hubble_relay_listen];
+        let listening = listening.into_iter().flatten().map(|address| address.port());
+        urls.filter_map(|url| url.rsplit_once(':')?.1.parse().ok()).chain(listening).collect()
     }
 
     /// Hosts that the store's certificate must be valid for.

@@ -46,7 +46,7 @@ pub use kinds::{Kind, Object, Objects};
 pub use namespace::Namespace;
 pub use node::Node;
 pub use pod::{Pod, PodLabels, Readiness};
-pub use policy::{NamedPolicy, PolicyKind, PolicyName};
+pub use policy::{Effect, NamedPolicy, PolicyKind, PolicyName};
 pub use service::{
     AddressCondition, ClusterIps, LoadBalancer, RequestedAddress, RequestedNodePort, Service, ServicePort,
     TargetPort, TrafficDistribution,

@@ -27,7 +27,7 @@ mod session;
 mod state;
 
 pub use keys::{PublisherKeys, publisher_keys};
-pub(crate) use policies::labels_of_other_clusters;
+pub(crate) use policies::{labels_of_other_clusters, published_records};
 pub use policies::{normalise, policy_records};
 pub use publication::Publication;
 pub use publisher::{Publisher, PublisherHandle, Timing};

@@ -38,7 +38,7 @@ use crate::peers::key_files::KeyFiles;
 use crate::peers::shared_keys::SharedKeys;
 use crate::peers::{self, PeerStates, PeersContext};
 use crate::pki::Pki;
-use crate::publish::{ClusterFacts, Publisher, PublisherState, Timing};
+use crate::publish::{Publisher, PublisherState, Timing};
 use crate::source::brake::follow_prune_requests;
 use crate::source::{Problems, Source, check_availability, connect_kubernetes, kubernetes_addresses};
 use crate::store::ca_replacement;
@@ -501,12 +501,6 @@ fn copies(config: &Config, kubernetes: Option<&kube::Client>) -> Copies {
     }
 }
 
-/// The name of this replica; that of the cluster if there is only one.
-fn replica_name(config: &Config) -> String {
-    let replicas = config.replicas.as_ref();
-    replicas.map_or_else(|| config.cluster().to_string(), |replicas| replicas.own().name.clone())
-}
-
 /// The object source and the publisher.
 struct Publishing {
     tasks: Tasks,
@@ -529,14 +523,7 @@ impl Publishing {
         kubernetes: Option<kube::Client>,
         mut tasks: Tasks,
     ) -> Self {
-        let facts = ClusterFacts {
-            origin: config.origin.clone(),
-            version: VERSION.to_owned(),
-            replica: replica_name(config),
-            cidrs: config.cidrs.clone(),
-            identity_labels: config.identity_labels.clone(),
-            external_ips: config.external_ips.clone(),
-        };
+        let facts = config.facts();
         let prune = source.prune_requests();
         let mut timing = Timing::default();
         if config.has_other_replicas() {

@@ -72,6 +72,9 @@ nodePort:
 enableIPv4Masquerade: true
 # Report traffic that policies deny, but forward it
 policyAuditMode: false
+hostFirewall:
+  # The same only for the policies of nodes (`nodeSelector`)
+  auditMode: false
 proxy:
   # Run the proxy for DNS rules in pods of its own. Otherwise each agent starts one when needed, which ends with the agent's pod
   enabled: true

@@ -68,6 +68,11 @@ fn rules_for_dns_work_on_6_1() {
     assert_passes("6.1", "dns_policies::a_pod_reaches_the_addresses_of_its_names_and_no_others");
 }
 
+#[test]
+fn host_policies_work_on_6_1() {
+    assert_passes("6.1", "host_policies::a_host_policy_protects_a_node_and_cannot_cut_it_off");
+}
+
 /// Machines on which users of other eBPF programs have got misleading errors.
 #[test]
 fn the_check_names_what_a_node_lacks_on_6_1() {

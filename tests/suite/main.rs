@@ -12,6 +12,7 @@ mod external_traffic;
 mod failover;
 mod flow_clients;
 mod flow_relay;
+mod host_policies;
 mod hubble;
 mod installation;
 mod ipv6_clusters;

@@ -48,9 +48,9 @@ pub use health::{HealthOptions, NodePath, Notice, PathMtus, PathQuality, Probe, 
 pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};
 pub use mesh::{
-    AddressName, Arrival, ClusterPart, Departure, Destination, FirstPacket, LiveMaps, Mesh, MissingPeer,
-    MissingRule, NodeChange, Obstacle, Part, Pass, PassScope, Question, Sender, ServiceAddressError, Step,
-    StepKind, UnknownPart, Way,
+    AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, FirstPacket,
+    HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NodeChange, Obstacle, Part, Pass, PassScope,
+    Preview, Question, SeenConnection, Sender, ServiceAddressError, Step, StepKind, UnknownPart, Way,
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};

@@ -7,6 +7,7 @@
 //!
 //! - The target of an entry is written before the entry, and deleted after it.
 //! - Upserts come first, so that an address that stays in the maps always has an entry.
+//! - The node has its exemptions before it has rules.
 //! - A rule set is complete before an endpoint refers to it. The old rule set is deleted later.
 //! - An identity counts as [known](PolicyKey::known) only while endpoints have the rules for it.
 
@@ -16,8 +17,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_bpf_maps::{
-    Address, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, IpcacheEntry, KeyForms, NodeEntry, NodeNumber,
-    PolicyEntry, PolicyKey, PolicySet, ServiceKey, ServiceSettings, SourceKey, identity,
+    Address, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, Exemption, IpcacheEntry, KeyForms,
+    NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, ServiceKey, ServiceSettings,
+    SourceKey, identity,
 };
 
 use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
@@ -37,7 +39,11 @@ pub struct MapContents {
     pub routers: BTreeMap<Address, Address>,
     /// Other nodes, without free entries of the array.
     pub nodes: BTreeMap<NodeNumber, NodeEntry>,
-    /// Pods of this node.
+    /// Ports that no host policy closes.
+    pub exemptions: BTreeSet<Exemption>,
+    /// Addresses of other nodes with a host policy.
+    pub node_addresses: BTreeMap<Address, NodeAddress>,
+    /// Pods of this node, and the node itself at [`Endpoint::HOST_KEY`].
     pub endpoints: BTreeMap<Address, Endpoint>,
     /// Rules of all rule sets. A set that allows nothing has no rules.
     pub policy: BTreeMap<PolicyKey, PolicyEntry>,
@@ -90,6 +96,10 @@ pub enum MapWrite {
     DeletePolicy(PolicyKey),
     UpsertEndpoint(Address, Endpoint),
     DeleteEndpoint(Address),
+    InsertExemption(Exemption),
+    DeleteExemption(Exemption),
+    UpsertNodeAddress(Address, NodeAddress),
+    DeleteNodeAddress(Address),
     InsertSource(SourceKey),
     DeleteSource(SourceKey),
     /// Replaces all backends of a frontend at once.
@@ -116,6 +126,11 @@ impl MapContents {
         );
         writes.extend(
             changed(&self.ipcache, &actual.ipcache).map(|(key, value)| MapWrite::UpsertIpcache(*key, *value)),
+        );
+        let node_addresses = changed(&self.node_addresses, &actual.node_addresses);
+        writes.extend(node_addresses.map(|(key, value)| MapWrite::UpsertNodeAddress(*key, *value)));
+        writes.extend(
+            self.exemptions.difference(&actual.exemptions).map(|key| MapWrite::InsertExemption(*key)),
         );
         let used = self.policy_sets();
         let (wrong, unused): (Vec<&PolicyKey>, Vec<&PolicyKey>) = stale(&self.policy, &actual.policy)
@@ -147,6 +162,13 @@ impl MapContents {
             writes.extend(actual.sources.difference(&self.sources).map(|key| MapWrite::DeleteSource(*key)));
             writes
                 .extend(stale(&self.endpoints, &actual.endpoints).map(|key| MapWrite::DeleteEndpoint(*key)));
+            writes.extend(
+                actual.exemptions.difference(&self.exemptions).map(|key| MapWrite::DeleteExemption(*key)),
+            );
+            writes.extend(
+                stale(&self.node_addresses, &actual.node_addresses)
+                    .map(|key| MapWrite::DeleteNodeAddress(*key)),
+            );
             writes.extend(unused.into_iter().map(|key| MapWrite::DeletePolicy(*key)));
             writes.extend(unused_blocks.into_iter().map(|key| MapWrite::DeleteIpBlock(*key)));
             writes.extend(stale(&self.ipcache, &actual.ipcache).map(|key| MapWrite::DeleteIpcache(*key)));
@@ -217,6 +239,10 @@ impl MapContents {
             MapWrite::DeletePolicy(key) => drop(self.policy.remove(key)),
             MapWrite::UpsertEndpoint(key, value) => drop(self.endpoints.insert(*key, *value)),
             MapWrite::DeleteEndpoint(key) => drop(self.endpoints.remove(key)),
+            MapWrite::InsertExemption(key) => drop(self.exemptions.insert(*key)),
+            MapWrite::DeleteExemption(key) => drop(self.exemptions.remove(key)),
+            MapWrite::UpsertNodeAddress(key, value) => drop(self.node_addresses.insert(*key, *value)),
+            MapWrite::DeleteNodeAddress(key) => drop(self.node_addresses.remove(key)),
             MapWrite::InsertSource(key) => drop(self.sources.insert(*key)),
             MapWrite::DeleteSource(key) => drop(self.sources.remove(key)),
             MapWrite::SetService(key, spec) => drop(self.services.insert(*key, spec.clone())),

@@ -5,7 +5,9 @@ mod apply;
 mod block_users;
 mod changes;
 mod faults;
+mod hosts;
 mod pass;
+mod preview;
 mod service_address;
 mod trace;
 
@@ -40,7 +42,10 @@ use apply::PrivateKeys;
 use block_users::BlockUsers;
 use changes::Changes;
 pub use faults::{ClusterPart, Part, UnknownPart};
+pub use hosts::HostSettings;
+use hosts::Hosts;
 use pass::LastPass;
+pub use preview::{ChangedVerdict, Effect, Preview, SeenConnection};
 
 use crate::names::{LocalEndpoint, LocalNode};
 pub use pass::{NodeChange, Pass, PassScope};
@@ -70,6 +75,7 @@ pub struct Mesh {
     pods: BTreeMap<NamespacedName, LocalPod>,
     services: BTreeMap<NamespacedName, LocalService>,
     policies: Policies,
+    hosts: Hosts,
     /// As of the last pass.
     proxy_rules: Arc<ProxyRules>,
     /// CIDRs of this cluster's services.
@@ -134,6 +140,7 @@ impl Mesh {
             pods: BTreeMap::new(),
             services: BTreeMap::new(),
             policies: Policies::default(),
+            hosts: Hosts::new(actual),
             proxy_rules: Arc::default(),
             service_cidrs: Vec::new(),
             node_addresses: BTreeSet::new(),

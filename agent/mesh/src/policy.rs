@@ -19,6 +19,7 @@
 //!   policy also selects pods and nodes.
 //! - A rule that denies pods by labels also denies those whose identity is unknown, in the clusters that it may select. The map
 //!   then lists the known identities of these clusters.
+//! - The node itself is one more subject while a host policy selects it (`hosts`).
 //! - Ports by name are resolved for each pod (`named_ports`).
 //! - Selectors may use labels that identities leave out: pods with different ones have their own rule sets, and rules name such
 //!   peers by address (`peer_addresses`).
@@ -26,6 +27,7 @@
 mod address_rules;
 pub(crate) mod cidr_identities;
 mod explanation;
+mod hosts;
 mod name;
 mod named_ports;
 mod nearest_rule;
@@ -56,6 +58,7 @@ use crate::records::{IpOwner, Records, own_record};
 use crate::{FullMap, LocalNode, MapLimits, Problem};
 
 pub use explanation::{PolicyExplanation, PolicyLookup, PolicyMatch};
+pub(crate) use hosts::HOST;
 pub use name::PolicyName;
 pub(crate) use named_ports::Subject;
 pub use nearest_rule::NearestRule;
@@ -84,6 +87,8 @@ pub(crate) struct Policies {
     peer_problems: Vec<Problem>,
     /// Policies that cannot be read, and the pods that they may select.
     unreadable: BTreeMap<NamespacedName, Selector>,
+    /// The subjects of host policies, readable or not.
+    of_nodes: BTreeMap<NamespacedName, Selector>,
     /// Policies that do not fit into a map, as of the last [`Policies::rule_sets_of`].
     without_room: BTreeMap<NamespacedName, FullMap>,
     /// Cache: rules with the present identities of their selectors. Filled when a pod needs them. `None` if the
@@ -267,10 +272,12 @@ impl Policies {
             self.selectors_by_address = SelectorCache::default();
         }
         self.changed.insert(name.clone());
-        own_record(&mut self.records, name.clone(), key, value).inspect_err(|_| {
+        let applied = own_record(&mut self.records, name.clone(), key, value).inspect_err(|_| {
             let subject = subject::of_unreadable(&name, key, value.unwrap_or_default());
             self.unreadable.insert(name.clone(), subject);
-        })?;
+        });
+        self.note_host_policy(&name);
+        applied?;
         if let Some(policy) = self.records.get(&name)
             && peer_addresses::are_needed(policy)
         {
@@ -305,12 +312,13 @@ impl Policies {
         }
         let selectors = self.records.values().map(|policy| &policy.subject).chain(self.unreadable.values());
         self.subjects = named_ports::subjects(pods, self.records.values(), selectors);
-        let identities = context.records.identities();
-        let subjects: BTreeMap<Subject, Option<&Labels>> = self
-            .subjects
-            .values()
-            .map(|subject| (subject.clone(), identities.get(&subject.identity)))
-            .collect();
+        self.subjects.extend(self.host_subject(context).map(|subject| (HOST.clone(), subject)));
+        let (identities, none) = (context.records.identities(), Labels::default());
+        let labels = |subject: &Subject| {
+            if subject.is_host() { Some(&none) } else { identities.get(&subject.identity) }
+        };
+        let subjects: BTreeMap<Subject, Option<&Labels>> =
+            self.subjects.values().map(|subject| (subject.clone(), labels(subject))).collect();
         self.update_selected(&subjects);
         let applying: BTreeSet<_> = self.selected.values().flat_map(|selected| &selected.names).collect();
         self.resolved.retain(|name, _| applying.contains(name));
@@ -444,7 +452,13 @@ impl Policies {
         };
         let selected = subjects.iter().filter_map(|(subject, labels)| {
             let labels = (*labels)?;
-            let selects = |selector: &Selector| selector::selects_pod(selector, labels, &subject.labels);
+            let selects = |selector: &Selector| {
+                if subject.is_host() {
+                    selector.selects_node(&subject.labels)
+                } else {
+                    selector::selects_pod(selector, labels, &subject.labels)
+                }
+            };
             let known = before.remove(subject).filter(|known| known.labels == *labels && !are_many_new);
             let names = if let Some(SelectedPolicies { mut names, .. }) = known {
                 names.retain(|name| !changed.contains(name));

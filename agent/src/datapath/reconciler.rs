@@ -152,6 +152,7 @@ pub(crate) struct Node {
     pub(crate) network: NodeNetwork,
     pub(crate) uplinks: Uplinks,
     pub(crate) policy_audit_mode: bool,
+    pub(crate) host_policies: landbridge_agent_mesh::HostSettings,
     pub(crate) localhost_node_ports: bool,
     /// Where this agent reaches the store.
     pub(crate) store: BTreeSet<SocketAddr>,
@@ -177,6 +178,7 @@ impl Reconciler {
             mesh: Mesh::new(node.local, datapath.maps())
                 .with_limits(datapath.limits())
                 .with_store(node.store)
+                .with_host_settings(node.host_policies)
                 .with_slow_starts(slow_starts)
                 .with_localhost_node_ports(node.localhost_node_ports),
             endpoints,
@@ -587,8 +589,14 @@ impl Reconciler {
     fn publish_status(&self) {
         let is_current = self.state().is_current;
         // A dual-stack endpoint has two entries.
-        let endpoints: BTreeSet<u16> =
-            self.datapath.maps().endpoints.values().map(|entry| entry.id).collect();
+        let endpoints: BTreeSet<u16> = self
+            .datapath
+            .maps()
+            .endpoints
+            .values()
+            .filter(|entry| entry.identity != landbridge_bpf_maps::identity::HOST)
+            .map(|entry| entry.id)
+            .collect();
         self.outputs.status.send_if_modified(|status| {
             let now = SyncStatus {
                 has_faults: !self.faults.is_empty(),

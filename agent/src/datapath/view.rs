@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use landbridge_agent_mesh::{
     AddressName, Arrival, CalledService, Departure, DrainedBackend, FirstPacket, Mesh, MeshNode,
-    PolicyExplanation, PolicyLookup, Question, ServiceAddressError,
+    PolicyExplanation, PolicyLookup, Preview, Question, SeenConnection, ServiceAddressError,
 };
 use landbridge_api::maps::ListResponse;
 use landbridge_bpf_loader::DatapathError;
@@ -29,7 +29,7 @@ use landbridge_bpf_maps::{Address, ServiceKey, SocketTranslation};
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_kvstore_schema::{
     AppliedDrains, ClusterName, ConnectErrors, EjectionCause, FailoverReport, Labels, NamespacedName,
-    ServiceReport,
+    RecordError, ServiceReport,
 };
 use landbridge_proxy::control::{Folder, Request};
 use serde::de::DeserializeOwned;
@@ -136,23 +136,66 @@ pub(crate) struct ServiceConnection {
 /// Where clients call a service, or why they cannot.
 type ServiceAddress = Result<SocketAddr, ServiceAddressError>;
 
+/// Changed records of policies, as for [`Mesh::preview`].
+pub(crate) type PolicyRecords = Vec<(NamespacedName, Option<Vec<u8>>)>;
+
 type Reply<T> = oneshot::Sender<Result<T, QueryError>>;
 
 /// One query with the channel for its answer.
 pub(crate) enum Query {
-    Endpoints { reply: Reply<Vec<EndpointStatus>> },
-    Names { query: NameQuery, reply: Reply<Names> },
-    ClusterNodes { reply: Reply<Vec<MeshNode>> },
-    NodeLabels { reply: Reply<Labels> },
-    DatapathStats { reply: Reply<DatapathStats> },
-    StaleConnections { connections: Vec<ServiceConnection>, reply: Reply<Vec<bool>> },
-    ServiceAddress { service: NamespacedName, port: u16, reply: Reply<ServiceAddress> },
-    Depart { question: Box<Question>, reply: Reply<Departure> },
-    Arrive { packet: FirstPacket, arrival: Arrival, reply: Reply<Reception> },
-    MapEntries { query: Box<MapQuery>, reply: Reply<ListResponse> },
-    CalledServices { ids: Option<BTreeSet<u32>>, reply: Reply<CalledServices> },
-    AppliedDrains { reply: Reply<Option<BTreeMap<ClusterName, AppliedDrains>>> },
-    DrainedBackends { reply: Reply<Option<(i64, Vec<DrainedBackend>)>> },
+    Endpoints {
+        reply: Reply<Vec<EndpointStatus>>,
+    },
+    Names {
+        query: NameQuery,
+        reply: Reply<Names>,
+    },
+    ClusterNodes {
+        reply: Reply<Vec<MeshNode>>,
+    },
+    NodeLabels {
+        reply: Reply<Labels>,
+    },
+    DatapathStats {
+        reply: Reply<DatapathStats>,
+    },
+    StaleConnections {
+        connections: Vec<ServiceConnection>,
+        reply: Reply<Vec<bool>>,
+    },
+    ServiceAddress {
+        service: NamespacedName,
+        port: u16,
+        reply: Reply<ServiceAddress>,
+    },
+    Depart {
+        question: Box<Question>,
+        reply: Reply<Departure>,
+    },
+    Arrive {
+        packet: FirstPacket,
+        arrival: Arrival,
+        reply: Reply<Reception>,
+    },
+    MapEntries {
+        query: Box<MapQuery>,
+        reply: Reply<ListResponse>,
+    },
+    Preview {
+        records: PolicyRecords,
+        connections: Vec<SeenConnection>,
+        reply: Reply<Result<Preview, RecordError>>,
+    },
+    CalledServices {
+        ids: Option<BTreeSet<u32>>,
+        reply: Reply<CalledServices>,
+    },
+    AppliedDrains {
+        reply: Reply<Option<BTreeMap<ClusterName, AppliedDrains>>>,
+    },
+    DrainedBackends {
+        reply: Reply<Option<(i64, Vec<DrainedBackend>)>>,
+    },
 }
 
 /// The state that queries read.
@@ -281,6 +324,15 @@ impl NodeView {
         self.send(|reply| Query::MapEntries { query, reply }).await
     }
 
+    /// See [`Mesh::preview`].
+    pub(crate) async fn preview(
+        &self,
+        records: PolicyRecords,
+        connections: Vec<SeenConnection>,
+    ) -> Result<Result<Preview, RecordError>, QueryError> {
+        self.send(|reply| Query::Preview { records, connections, reply }).await
+    }
+
     /// See [`Mesh::called_services`].
     pub(crate) async fn called_services(
         &self,
@@ -328,6 +380,9 @@ impl Query {
             Self::Depart { question, reply } => drop(reply.send(state.depart(&question))),
             Self::Arrive { packet, arrival, reply } => drop(reply.send(state.arrive(&packet, arrival))),
             Self::MapEntries { query, reply } => drop(reply.send(state.map_entries(&query))),
+            Self::Preview { records, connections, reply } => {
+                drop(reply.send(Ok(state.mesh.preview(&records, &connections))));
+            }
             Self::CalledServices { ids, reply } => {
                 let tags = state.datapath.maps().endpoints.iter().map(|(address, pod)| (*address, pod.tag()));
                 drop(reply.send(Ok((state.mesh.called_services(ids.as_ref()), tags.collect()))));

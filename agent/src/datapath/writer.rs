@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use landbridge_agent_mesh::{MapContents, MapLimits, MapWrite};
 use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps};
-use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
+use landbridge_bpf_maps::{Direction, Endpoint, Reason, TrafficCount};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{IpPrefix, MapUsage};
 use tokio::task::block_in_place;
@@ -155,7 +155,17 @@ impl DatapathWriter {
         if let Err(error) = &replaced {
             warn!(error = chain(error), "programs of an older version not replaced, retrying");
         }
-        replaced.is_ok()
+        replaced.is_ok() && self.follow_host_policies()
+    }
+
+    /// Attaches the programs for host policies while the node has any. Returns whether that has worked.
+    fn follow_host_policies(&mut self) -> bool {
+        let are_needed = self.maps().endpoints.contains_key(&Endpoint::HOST_KEY);
+        let attached = block_in_place(|| self.maps.datapath.set_host_programs(are_needed));
+        if let Err(error) = &attached {
+            warn!(error = chain(error), "programs for host policies not changed, retrying");
+        }
+        attached.is_ok()
     }
 
     /// Whether larger maps are being prepared. Call [`DatapathWriter::use_larger_maps`] from time to time then.
@@ -213,7 +223,7 @@ impl DatapathWriter {
 
     /// Deletes endpoints from the maps whose interface is not one of `interfaces`.
     pub(crate) fn delete_unknown_endpoints(&mut self, interfaces: &BTreeMap<Attachment, u32>) {
-        let known: BTreeSet<u32> = interfaces.values().copied().collect();
+        let known: BTreeSet<u32> = interfaces.values().copied().chain([Endpoint::HOST_INTERFACE]).collect();
         let entries = self.maps().endpoints.iter();
         let unknown = entries.filter(|(_, endpoint)| !known.contains(&endpoint.interface));
         let writes: Vec<_> = unknown.map(|(address, _)| MapWrite::DeleteEndpoint(*address)).collect();

@@ -66,6 +66,8 @@ pub(crate) struct ReportSources {
     pub(crate) faults: FaultClient,
     /// Packets that audit mode forwarded although policies deny them. `None` without audit mode.
     pub(crate) audited: Option<watch::Receiver<u64>>,
+    /// Whether that is limited to host policies.
+    pub(crate) audits_only_host: bool,
     pub(crate) maps: MapPressure,
     pub(crate) aborted_connections: watch::Receiver<u64>,
     pub(crate) drained_connections: watch::Receiver<Option<DrainedConnections>>,
@@ -232,7 +234,8 @@ impl ReportSources {
             aborted_connections: *self.aborted_connections.borrow(),
             faults: Vec::new(),
             proxy: status.proxy,
-            policy_audit_mode: self.audited.is_some(),
+            policy_audit_mode: self.audited.is_some() && !self.audits_only_host,
+            host_policy_audit_mode: self.audited.is_some() && self.audits_only_host,
             audited: self.audited.as_ref().map_or(0, |audited| *audited.borrow()),
             certificate_request: self
                 .certificate_request

@@ -22,13 +22,14 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 /// Services and calls that change nothing, and return no secret.
-const READING: [&str; 11] = [
+const READING: [&str; 12] = [
     "/landbridge.admin.v1.Admin/DescribeCluster",
     "/landbridge.admin.v1.Admin/GetStatus",
     "/landbridge.faults.v1.Faults/List",
     "/landbridge.invites.v1.Invites/List",
     "/landbridge.maps.v1.Maps/List",
     "/landbridge.policies.v1.Policies/Lint",
+    "/landbridge.policies.v1.Policies/Preview",
     "/landbridge.trace.v1.Trace/",
     "/landbridge.traffic.v1.Traffic/Watch",
     "/observer.Observer/",

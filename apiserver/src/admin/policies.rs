@@ -1,4 +1,6 @@
-//! Checks policies for `clusterctl policy lint`.
+//! Checks policies for `clusterctl policy`.
+
+mod preview;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -6,7 +8,7 @@ use std::sync::Arc;
 
 use landbridge_api::checks;
 use landbridge_api::policies::policies_server::Policies;
-use landbridge_api::policies::{File, Finding, LintRequest, LintResponse};
+use landbridge_api::policies::{File, Finding, LintRequest, LintResponse, PreviewRequest, PreviewResponse};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, Identity, IpPrefix, Keyspace, Kind, Origin, Peer, RecordName,
@@ -18,6 +20,7 @@ use super::AdminContext;
 use super::error::AdminError;
 use crate::admin::policy_lint::{self, Facts, Workload, Workloads, lint};
 use crate::config::ObjectSource;
+use crate::identities::LabelFilter;
 use crate::source::{PolicyManifest, PolicyManifests, Position, UnreadableManifest, connect_kubernetes};
 
 /// Largest request. Larger sets of files can be checked in parts.
@@ -39,7 +42,7 @@ impl Policies for PolicyService {
         let files = request.into_inner().files;
         let of_cluster = context.policy_manifests().await;
         let checked = spawn_blocking(move || {
-            let (manifests, others) = select(files, of_cluster)?;
+            let (manifests, others) = select(&files, of_cluster)?;
             let mut workloads = remote;
             workloads.add_own(&objects, &cluster, &filter);
             let facts = Facts { cluster: &cluster, identity_labels: &filter, workloads, pod_cidrs };
@@ -49,20 +52,42 @@ impl Policies for PolicyService {
             checked.await.map_err(|error| Status::internal(chain(&error)))?;
         checked.map(Response::new).map_err(Status::unavailable)
     }
+
+    async fn preview(&self, request: Request<PreviewRequest>) -> Result<Response<PreviewResponse>, Status> {
+        self.0.preview(request.into_inner()).await.map(Response::new)
+    }
+}
+
+/// Finds the mistakes in files that do not depend on a cluster. `clusterctl` calls it directly.
+#[expect(clippy::missing_panics_doc, reason = "the name is valid")]
+pub fn lint_files(files: &[File]) -> LintResponse {
+    let (cluster, filter) = (ClusterName::new("own").expect("a valid name"), LabelFilter::default());
+    let facts = Facts {
+        cluster: &cluster,
+        identity_labels: &filter,
+        workloads: Workloads::unknown(),
+        pod_cidrs: Vec::new(),
+    };
+    response(&read(files), &[], &facts)
+}
+
+fn read(files: &[File]) -> PolicyManifests {
+    let mut manifests = PolicyManifests::default();
+    for File { name, text } in files {
+        manifests.add_file(name, text);
+    }
+    manifests
 }
 
 /// Returns the policies to check, and the other policies of the cluster.
 fn select(
-    files: Vec<File>,
+    files: &[File],
     of_cluster: Result<PolicyManifests, String>,
 ) -> Result<(PolicyManifests, Vec<PolicyManifest>), String> {
     if files.is_empty() {
         return Ok((of_cluster?, Vec::new()));
     }
-    let mut manifests = PolicyManifests::default();
-    for File { name, text } in files {
-        manifests.add_file(&name, &text);
-    }
+    let manifests = read(files);
     // A policy in a file replaces the one with its name.
     let replaced: BTreeSet<_> = manifests.policies.iter().map(|policy| policy.id.clone()).collect();
     let mut others = of_cluster?.policies;

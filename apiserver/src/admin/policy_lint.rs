@@ -6,6 +6,7 @@
 //! ```
 
 mod coverage;
+mod gaps;
 mod workloads;
 mod written_rules;
 
@@ -88,8 +89,9 @@ impl Linter<'_> {
             );
             self.add(&error.path, &checks::POLICY_READABLE, message);
         }
-        for warning in warnings {
-            self.add(&warning.path, &checks::POLICY_PARTS, warning.message);
+        for warning in gaps::all_gaps(policy, warnings) {
+            let loss = gaps::loss(policy, &warning).map(|loss| format!(": {loss}")).unwrap_or_default();
+            self.add(&warning.path, &checks::POLICY_PARTS, format!("{}{loss}", warning.message));
             self.unusable.push(warning.path);
         }
     }
@@ -107,11 +109,21 @@ impl Linter<'_> {
     /// Reports a policy that applies to no pods.
     fn subject(&mut self, spec: &WrittenSpec) {
         let workloads = &self.facts.workloads;
+        if workloads.are_unknown {
+            return;
+        }
+        if spec.subject.on_nodes().is_some() {
+            if !workloads.nodes.iter().any(|labels| spec.subject.selects_node(labels)) {
+                let message = "the policy applies to no node: none has these labels".to_owned();
+                self.add(&spec.subject_path, &checks::POLICY_SUBJECT, message);
+            }
+            return;
+        }
         let mut selected = workloads.selected_by(&spec.subject).peekable();
         let message = if selected.peek().is_none() {
             workloads.missing(&spec.subject)
         } else if selected.all(|workload| workload.host_network) {
-            "it selects only pods in the host network, which have no policies".to_owned()
+            "it selects only pods in the host network, which need a policy with nodeSelector".to_owned()
         } else {
             return;
         };
@@ -128,7 +140,7 @@ impl Linter<'_> {
             let message = format!("the rule {effect} nothing, because it has an empty list");
             return self.add(&rule.path, &checks::POLICY_RULES, message);
         }
-        for peer in &rule.peers {
+        for peer in rule.peers.iter().filter(|_| !self.facts.workloads.are_unknown) {
             self.peer(spec, rule, peer);
         }
         let peers = rule.rules.iter().flat_map(|rule| rule.peers.iter().flatten());

@@ -9,6 +9,7 @@ use std::fmt;
 
 use landbridge_kvstore_schema::{ObjectName, Policy};
 
+pub use self::part::Effect;
 pub(super) use self::part::parse;
 use super::Kind;
 

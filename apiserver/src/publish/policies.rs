@@ -1,13 +1,14 @@
 //! Converts policies to the records that agents evaluate.
 
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, ClusterName, LabelExpression, LabelKey, LabelOperator, NamespacedName, ObjectName, Policy,
-    PolicyPeer, PolicyRule, Selector,
+    CLUSTER_LABEL, ClusterName, LabelExpression, LabelKey, LabelOperator, LandbridgeRecord as _,
+    NamespacedName, ObjectName, Policy, PolicyPeer, PolicyRule, Selector,
 };
 
+use super::records::{ClusterFacts, MAX_RECORD_BYTES};
 use crate::identities::LabelFilter;
 use crate::objects::label_keys::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
-use crate::objects::{NamedPolicy, PolicyKind, PolicyName};
+use crate::objects::{NamedPolicy, Objects, PolicyKind, PolicyName};
 
 /// Returns a record for each rule of a policy, with the name in its key.
 ///
@@ -31,12 +32,41 @@ pub fn policy_records(policy: &NamedPolicy, cluster: &ClusterName) -> Vec<(Names
         .collect()
 }
 
+/// Returns the [records](policy_records) as agents get them, with the objects that they refer to. Adds a sentence for each problem.
+pub(crate) fn published_records(
+    policy: &NamedPolicy,
+    objects: &Objects,
+    facts: &ClusterFacts,
+    problems: &mut Vec<String>,
+) -> Vec<(NamespacedName, Policy)> {
+    let (name, mut records) = (&policy.name, policy_records(policy, &facts.origin.keyspace.cluster));
+    for (_, rule) in &mut records {
+        problems.extend(
+            super::references::resolve(rule, objects).iter().map(|problem| format!("{name} {problem}")),
+        );
+        if rule.encode().len() > MAX_RECORD_BYTES {
+            let closed = |rules: &Option<Vec<_>>| rules.as_ref().map(|_| Vec::new());
+            let (ingress, egress) = (closed(&rule.ingress), closed(&rule.egress));
+            *rule = Policy { subject: rule.subject.clone(), ingress, egress, ..Policy::default() };
+            problems
+                .push(format!("{name} is too large and denies all traffic; split it into several policies"));
+        }
+        rule.pod_labels =
+            labels_besides_identities(rule, &facts.identity_labels).map(str::to_owned).collect();
+        if rule.subject.on_nodes().is_some() {
+            rule.exempt_ports.clone_from(&facts.ports);
+        }
+    }
+    records
+}
+
 /// Returns the keys in the selectors of a policy that identities leave out.
 pub(super) fn labels_besides_identities<'a>(
     policy: &'a Policy,
     identity_labels: &'a LabelFilter,
 ) -> impl Iterator<Item = &'a str> {
-    left_out([&policy.subject].into_iter().chain(peer_selectors(policy)), identity_labels)
+    let subject = Some(&policy.subject).filter(|subject| subject.on_nodes().is_none());
+    left_out(subject.into_iter().chain(peer_selectors(policy)), identity_labels)
 }
 
 /// Likewise for the selectors that may select pods outside of the cluster `own`. The policy must be [normalised](normalise).
@@ -122,7 +152,7 @@ pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &Clus
     let mut subject = policy.subject.clone();
     let of_namespace = namespace.map(|namespace| is(NAMESPACE_LABEL, namespace.as_str()));
     for origin in of_namespace.into_iter().chain([is(CLUSTER_LABEL, cluster.as_str())]) {
-        if !subject.expressions.contains(&origin) {
+        if subject.on_nodes().is_none() && !subject.expressions.contains(&origin) {
             subject.expressions.push(origin);
         }
     }
@@ -138,6 +168,7 @@ pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &Clus
         ingress_default_allow,
         egress_default_allow,
         pod_labels: policy.pod_labels.clone(),
+        exempt_ports: policy.exempt_ports.clone(),
     }
 }
 

@@ -30,8 +30,10 @@ use self::address_owners::AddressOwners;
 use self::affected::affected;
 use self::stored_records::StoredRecords;
 use super::keys::{ProtectedRecords, in_order};
-use super::policies::{isolating_record, labels_besides_identities, policy_records};
-use super::records::{ClusterFacts, Records, allocation_records, canaries, cluster_records};
+use super::policies::{isolating_record, labels_besides_identities, policy_records, published_records};
+use super::records::{
+    ClusterFacts, MAX_RECORD_BYTES, Records, allocation_records, canaries, cluster_records,
+};
 use super::services::ServiceBackends;
 use crate::identities::{IdentityAllocator, identity_labels, labels_with};
 use crate::objects::addresses::service_cidrs;
@@ -39,8 +41,6 @@ use crate::objects::control_plane::Allocations;
 use crate::objects::label_keys::NAMESPACE_LABEL;
 use crate::objects::{ClusterIps, EndpointSlice, Objects, Pod, PolicyName};
 
-/// Largest record. The store refuses requests of more than 1.5 MiB, as etcd does.
-const MAX_RECORD_BYTES: usize = 1 << 20;
 /// Longest labels of a pod, in bytes. 256 identities have to fit into a Kubernetes object.
 const MAX_LABEL_BYTES: usize = 3 << 10;
 
@@ -434,22 +434,12 @@ impl Publication {
             Subject::WantedLabels => self.wanted_labels_record(&mut records),
             Subject::Service(name) => self.service_records(name, &mut records),
             Subject::Policy(name) => {
-                let policy = self.objects.policies.get(name).into_iter();
-                for (record, mut rule) in
-                    policy.flat_map(|policy| policy_records(policy, &self.facts.origin.keyspace.cluster))
-                {
-                    let problems = super::references::resolve(&mut rule, &self.objects);
-                    records.problems.extend(problems.iter().map(|problem| format!("{name} {problem}")));
-                    if rule.encode().len() > MAX_RECORD_BYTES {
-                        let closed = |rules: Option<Vec<_>>| rules.map(|_| Vec::new());
-                        let (ingress, egress) = (closed(rule.ingress), closed(rule.egress));
-                        rule = Policy { subject: rule.subject, ingress, egress, ..Policy::default() };
-                        let problem = "is too large and denies all traffic; split it into several policies";
-                        records.problems.push(format!("{name} {problem}"));
+                if let Some(policy) = self.objects.policies.get(name) {
+                    for (record, rule) in
+                        published_records(policy, &self.objects, &self.facts, &mut records.problems)
+                    {
+                        records.landbridge(&Policy::key(&record), &rule);
                     }
-                    let labels = labels_besides_identities(&rule, &self.facts.identity_labels);
-                    rule.pod_labels = labels.map(str::to_owned).collect();
-                    records.landbridge(&Policy::key(&record), &rule);
                 }
             }
         }

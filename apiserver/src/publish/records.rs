@@ -1,6 +1,6 @@
 //! Creates the records that a cluster publishes about itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::SystemTime;
 
@@ -31,7 +31,12 @@ pub struct ClusterFacts {
     /// Labels that define identities.
     pub identity_labels: LabelFilter,
     pub external_ips: ExternalIps,
+    /// The ports at which nodes call apiservers.
+    pub ports: BTreeSet<u16>,
 }
+
+/// Largest record. The store refuses requests of more than 1.5 MiB, as etcd does.
+pub(super) const MAX_RECORD_BYTES: usize = 1 << 20;
 
 /// Records with their keys, and what could not be published.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

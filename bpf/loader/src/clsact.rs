@@ -10,12 +10,12 @@ use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, T
 use aya::programs::{ProgramError, SchedClassifier};
 
 use crate::error::DatapathError;
-use crate::hooks::{InterfaceProgram, interface_exists, interface_of, remove_pin, runs_first};
+use crate::hooks::{InterfaceProgram, interface_exists, interface_of, position, remove_pin};
 
 /// Lower than the priorities that the kernel assigns by itself, which start at 49,152. So the filter runs
 /// first.
 fn priority(program: InterfaceProgram) -> u16 {
-    if runs_first(program) { 0x4c41 } else { 0x4c42 }
+    0x4c42_u16.saturating_add_signed(position(program))
 }
 
 const HANDLE: TcHandle = TcHandle::new(0, 1);

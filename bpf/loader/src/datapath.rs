@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 
 use aya::{Ebpf, EbpfLoader};
-use landbridge_bpf_maps::{MAX_UPLINKS, NodeConfig};
+use landbridge_bpf_maps::{Endpoint, MAX_UPLINKS, NodeConfig};
 
 use crate::backend_health::BackendHealth;
 use crate::datapath_maps::DatapathMaps;
@@ -13,7 +13,8 @@ use crate::error::{DatapathError, MapError};
 use crate::events::Events;
 use crate::growth;
 use crate::hooks::{
-    self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, OVERLAY_PROGRAMS, UPLINK_PROGRAMS,
+    self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, HOST_PROGRAMS, OVERLAY_PROGRAMS,
+    UPLINK_PROGRAMS,
 };
 use crate::kernel_features::{Feature, Kernel};
 use crate::map_sizes::MapSizes;
@@ -35,6 +36,7 @@ const FLOW_SLOTS: &str = "FLOW_SLOTS";
 const OVERLAY: &str = "overlay";
 const UPLINK: &str = "uplink";
 const ENDPOINTS: &str = "endpoints";
+const HOST: &str = "host";
 const FAULTS: &str = "faults";
 const DELAY: &str = "delay";
 
@@ -90,6 +92,8 @@ pub struct Datapath {
     socket_map: SocketMap,
     /// Set from the copy of the entries until all new programs are attached.
     growth: Option<Growth>,
+    /// Whether all interfaces have the programs for host policies, or none. `None` if that is unknown.
+    has_host_programs: Option<bool>,
 }
 
 /// The first step of a growth, see [`Datapath::plan_growth`].
@@ -225,6 +229,7 @@ impl Datapath {
             reserved,
             socket_map,
             growth: None,
+            has_host_programs: None,
         };
         if datapath.older.is_empty() {
             datapath.attach()?;
@@ -359,7 +364,43 @@ impl Datapath {
                 .collect();
             hooks::remove_others(&links, &current?, programs)?;
         }
+        self.has_host_programs = None;
+        self.set_host_programs(self.maps.find_endpoint(&Endpoint::HOST_KEY)?.is_some())?;
         hooks::attach_cgroup(&mut self.object, &self.pins.join("cgroup"), &options.cgroup)
+    }
+
+    /// Attaches the programs that enforce host policies to all interfaces of the datapath, or detaches them. Without such a
+    /// policy they would cost time for each packet.
+    ///
+    /// # Errors
+    /// [`DatapathError`]. The call can be repeated.
+    pub fn set_host_programs(&mut self, are_needed: bool) -> Result<(), DatapathError> {
+        if self.has_host_programs == Some(are_needed) {
+            return Ok(());
+        }
+        self.has_host_programs = None;
+        let (links, mut current) = (self.pins.join(HOST), Vec::new());
+        if are_needed {
+            let mut interfaces = self.attached_endpoints()?;
+            interfaces.push(self.options.overlay_interface.clone());
+            interfaces.extend_from_slice(&self.options.uplink_interfaces);
+            for interface in interfaces {
+                match hooks::attach_interface(
+                    &mut self.object,
+                    &links,
+                    &interface,
+                    &HOST_PROGRAMS,
+                    self.attachment,
+                ) {
+                    // Its pod has just ended.
+                    Err(DatapathError::NoInterface { .. }) => {}
+                    attached => current.push(attached?),
+                }
+            }
+        }
+        hooks::remove_others(&links, &current, &HOST_PROGRAMS)?;
+        self.has_host_programs = Some(are_needed);
+        Ok(())
     }
 
     /// Attaches the endpoint programs to `interface`, the node's end of a pod's veth pair.
@@ -374,7 +415,18 @@ impl Datapath {
             return Ok(());
         }
         let attachment = self.attachment;
-        hooks::attach_interface(&mut self.object, &links, interface, &ENDPOINT_PROGRAMS, attachment).map(drop)
+        hooks::attach_interface(&mut self.object, &links, interface, &ENDPOINT_PROGRAMS, attachment)?;
+        if self.has_host_programs == Some(true) {
+            let links = self.pins.join(HOST);
+            if let Err(error) =
+                hooks::attach_interface(&mut self.object, &links, interface, &HOST_PROGRAMS, attachment)
+            {
+                // The first error is the one to return.
+                let _ = self.detach_endpoint(interface);
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Detaches the endpoint programs from `interface`. Does nothing if there are none.
@@ -382,13 +434,16 @@ impl Datapath {
     /// # Errors
     /// If the kernel refuses to detach a program, or a pin cannot be deleted.
     pub fn detach_endpoint(&mut self, interface: &str) -> Result<(), DatapathError> {
-        let directories = hooks::directories(&self.endpoint_links())?;
-        let of_interface = directories
-            .iter()
-            .filter(|directory| hooks::interface_of(directory).is_some_and(|(name, _)| name == interface));
-        of_interface
-            .into_iter()
-            .try_for_each(|directory| hooks::remove_interface(directory, &ENDPOINT_PROGRAMS))
+        for (links, programs) in
+            [(self.endpoint_links(), ENDPOINT_PROGRAMS), (self.pins.join(HOST), HOST_PROGRAMS)]
+        {
+            for directory in hooks::directories(&links)? {
+                if hooks::interface_of(&directory).is_some_and(|(name, _)| name == interface) {
+                    hooks::remove_interface(&directory, &programs)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Names of the existing interfaces with endpoint programs.
@@ -506,6 +561,7 @@ impl Datapath {
                 (OVERLAY, OVERLAY_PROGRAMS),
                 (UPLINK, UPLINK_PROGRAMS),
                 (ENDPOINTS, ENDPOINT_PROGRAMS),
+                (HOST, HOST_PROGRAMS),
                 (FAULTS, FAULT_PROGRAMS),
             ] {
                 let directories = hooks::directories(&version.join(links))?;

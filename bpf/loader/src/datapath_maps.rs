@@ -5,10 +5,10 @@ use std::fmt;
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
-    Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Direction, Endpoint,
-    FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, IpcacheEntry, METRICS_LEN,
-    MasqueradeEntry, MasqueradeKey, NodeEntry, PolicyEntry, PolicyKey, Reason, ServiceFlow, ServiceFlowKey,
-    SourceKey, TrafficCount, metrics_index,
+    Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Direction, EXEMPTIONS_LEN,
+    Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts,
+    IpcacheEntry, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress, NodeEntry,
+    PolicyEntry, PolicyKey, Reason, ServiceFlow, ServiceFlowKey, SourceKey, TrafficCount, metrics_index,
 };
 
 use crate::connections::Connections;
@@ -17,8 +17,9 @@ use crate::generation::Generation;
 use crate::ipcache::Ipcache;
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{
-    BACKENDS, CIDRS, ENDPOINTS, FAULT_TARGETS, FAULTS, FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE,
-    IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODES, POLICY, ROUTERS, SERVICE_FLOWS, SERVICES, SOURCES,
+    BACKENDS, CIDRS, ENDPOINTS, EXEMPTIONS, FAULT_TARGETS, FAULTS, FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE,
+    IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODE_ADDRESSES, NODES, POLICY, ROUTERS, SERVICE_FLOWS,
+    SERVICES, SOURCES,
 };
 use crate::mmap_array::MmapArray;
 use crate::nodes::Nodes;
@@ -33,6 +34,8 @@ pub struct DatapathMaps {
     pub(crate) routers: KernelMap<Address, Address>,
     pub(crate) endpoints: KernelMap<Address, Endpoint>,
     pub(crate) policy: KernelMap<PolicyKey, PolicyEntry>,
+    exemptions: KernelMap<Exemption, u8>,
+    pub(crate) node_addresses: KernelMap<Address, NodeAddress>,
     sources: KernelMap<SourceKey, u8>,
     pub(crate) connections: Connections,
     fragments: KernelMap<FragmentKey, FragmentPorts>,
@@ -63,6 +66,12 @@ impl DatapathMaps {
             routers: KernelMap::new(ROUTERS, sizes.nodes, take(object, ROUTERS)?)?,
             endpoints: KernelMap::new(ENDPOINTS, sizes.endpoints, take(object, ENDPOINTS)?)?,
             policy: KernelMap::new(POLICY, sizes.policy, take(object, POLICY)?)?,
+            exemptions: KernelMap::new(EXEMPTIONS, EXEMPTIONS_LEN, take(object, EXEMPTIONS)?)?,
+            node_addresses: KernelMap::new(
+                NODE_ADDRESSES,
+                NODE_ADDRESSES_LEN,
+                take(object, NODE_ADDRESSES)?,
+            )?,
             sources: KernelMap::new(SOURCES, sizes.sources, take(object, SOURCES)?)?,
             connections: Connections::of(object, sizes)?,
             fragments: KernelMap::new(FRAGMENTS, sizes.fragments, take(object, FRAGMENTS)?)?,
@@ -131,6 +140,16 @@ impl DatapathMaps {
     /// The policy rules.
     pub fn policy(&mut self) -> TypedMap<'_, PolicyKey, PolicyEntry> {
         self.policy.borrow(&mut self.generation)
+    }
+
+    /// The ports that no host policy closes. The values have no meaning.
+    pub fn exemptions(&mut self) -> TypedMap<'_, Exemption, u8> {
+        self.exemptions.borrow(&mut self.generation)
+    }
+
+    /// The addresses of other nodes with a host policy.
+    pub fn node_addresses(&mut self) -> TypedMap<'_, Address, NodeAddress> {
+        self.node_addresses.borrow(&mut self.generation)
     }
 
     /// Client ranges of restricted services. The values have no meaning.

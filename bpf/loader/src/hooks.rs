@@ -48,7 +48,11 @@ pub(crate) const UPLINK_PROGRAMS: [InterfaceProgram; 2] =
 pub(crate) const ENDPOINT_PROGRAMS: [InterfaceProgram; 2] =
     [("from_pod", TcAttachType::Ingress), ("to_pod", TcAttachType::Egress)];
 
-/// Programs for the interfaces to other nodes while a drill injects faults. They run before all others.
+/// Programs for all these interfaces while a host policy selects the node. They run next to the network stack.
+pub(crate) const HOST_PROGRAMS: [InterfaceProgram; 2] =
+    [("from_host", TcAttachType::Egress), ("to_host", TcAttachType::Ingress)];
+
+/// Programs for the interfaces to other nodes while a drill injects faults. They run before those of the datapath.
 pub(crate) const FAULT_PROGRAMS: [InterfaceProgram; 2] =
     [("fault_in", TcAttachType::Ingress), ("fault_out", TcAttachType::Egress)];
 
@@ -68,8 +72,8 @@ pub enum Attachment {
 
 /// Loads all programs into the kernel, before any of them is attached. Those for drills are missing.
 pub(crate) fn load_programs(object: &mut Ebpf) -> Result<(), DatapathError> {
-    let of_interfaces =
-        OVERLAY_PROGRAMS.iter().chain(&UPLINK_PROGRAMS).chain(&ENDPOINT_PROGRAMS).map(|(name, _)| *name);
+    let of_interfaces = [OVERLAY_PROGRAMS, UPLINK_PROGRAMS, ENDPOINT_PROGRAMS, HOST_PROGRAMS];
+    let of_interfaces = of_interfaces.into_iter().flatten().map(|(name, _)| name);
     let steps = Step::ALL.map(Step::program);
     load(object, SOCKET_PROGRAMS.into_iter().chain(of_interfaces).chain(steps))
 }
@@ -242,6 +246,8 @@ fn attach_classifier(
 ) -> Result<bool, DatapathError> {
     let (name, hook) = program;
     let link = directory.join(name);
+    let from_host = classifier(object, HOST_PROGRAMS[0].0)?;
+    let behind_host = LinkOrder::after_program(from_host).ok().filter(|_| name == FAULT_PROGRAMS[1].0);
     let loaded = classifier(object, name)?;
     if attachment == Attachment::Clsact {
         let is_new = clsact::attach(loaded, program, interface, directory)?;
@@ -251,9 +257,14 @@ fn attach_classifier(
     let refused = attach_error(name, Path::new(interface));
     let is_new = !replace_pinned(&link, name, loaded.fd().map_err(&refused)?)?;
     if is_new {
-        let order = if runs_first(program) { LinkOrder::first() } else { LinkOrder::default() };
-        let options = TcAttachOptions::TcxOrder(order);
-        let id = loaded.attach_with_options(interface, hook, options).map_err(&refused)?;
+        let mut attach =
+            |order| loaded.attach_with_options(interface, hook, TcAttachOptions::TcxOrder(order));
+        let id = match behind_host.map(&mut attach) {
+            Some(Ok(id)) => Ok(id),
+            // The interface has no program for host policies.
+            _ => attach(if position(program) < 0 { LinkOrder::first() } else { LinkOrder::default() }),
+        };
+        let id = id.map_err(&refused)?;
         let new = loaded.take_link(id).map_err(&refused)?;
         pin(new.try_into().map_err(|source| DatapathError::Link { program: name, source })?, link)?;
     }
@@ -261,9 +272,14 @@ fn attach_classifier(
     Ok(is_new)
 }
 
-/// Whether a program runs before the others of its interface.
-pub(crate) fn runs_first((name, _): InterfaceProgram) -> bool {
-    FAULT_PROGRAMS.iter().any(|(first, _)| *first == name)
+/// The order of the programs at one hook. A delayed packet has to pass host policies before it is held.
+pub(crate) fn position((name, _): InterfaceProgram) -> i16 {
+    match name {
+        "from_host" => -2,
+        "fault_in" | "fault_out" => -1,
+        "to_host" => 1,
+        _ => 0,
+    }
 }
 
 /// Detaches a program, both as filter and as link.

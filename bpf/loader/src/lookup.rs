@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use landbridge_bpf_maps::{
     Address, Backend, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Endpoint, IpcacheEntry,
-    NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, ServiceKey, ServiceSettings,
+    NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, ServiceKey, ServiceSettings,
 };
 use landbridge_bpf_verdict::conntrack::{is_alive, to_nanoseconds};
 
@@ -53,6 +53,14 @@ impl DatapathMaps {
     pub fn find_ip_block(&self, set: PolicySet, address: &Address) -> Result<Option<BlockEntry>, MapError> {
         let address = self.routers.get(address)?.unwrap_or(*address);
         self.ip_blocks.find(&BlockKey::around(set, address))
+    }
+
+    /// Returns the entry of an address of a node with a host policy.
+    ///
+    /// # Errors
+    /// Likewise.
+    pub fn find_node_address(&self, address: &Address) -> Result<Option<NodeAddress>, MapError> {
+        self.node_addresses.get(address)
     }
 
     /// Returns another node of the mesh.

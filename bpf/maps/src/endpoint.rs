@@ -1,10 +1,10 @@
 //! Endpoints: pods of this node.
 
-use crate::{KeyForms, PolicySet};
+use crate::{Address, KeyForms, PolicySet};
 
 /// A pod of this node. Value of the `ENDPOINTS` map.
 ///
-/// The map is a `BPF_MAP_TYPE_HASH`, its key the pod's [`Address`](crate::Address).
+/// The map is a `BPF_MAP_TYPE_HASH`, its key the pod's [`Address`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Endpoint {
@@ -37,6 +37,11 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// The key of the node itself, while a host policy selects it: `::1`, which no valid packet on a link has.
+    pub const HOST_KEY: Address = Address::from_words([0, 0, 0, 1u32.to_be()]);
+    /// Its interface: the loopback interface, so that its [tag](Self::tag) is that of no pod.
+    pub const HOST_INTERFACE: u32 = 1;
+
     /// Audit mode: reports traffic that policies would deny, but lets it through.
     pub const AUDIT: u32 = 1;
     /// The node's end of the veth pair has a queueing discipline, which packets to the pod have to pass.

@@ -20,7 +20,8 @@
 //!    ├─► MASQUERADE                   address and port of the node for traffic that leaves the cluster
 //!    └─► NODES                        tunnel endpoint of another node
 //!
-//! FAULT_TARGETS, FAULTS   faults of drills, at the interfaces to other nodes
+//! EXEMPTIONS, NODE_ADDRESSES   ports that no host policy closes; nodes that have such a policy
+//! FAULT_TARGETS, FAULTS        faults of drills, at the interfaces to other nodes
 //!
 //! METRICS     packets and bytes by drop reason and direction
 //! UNWRITTEN   entries that found no room in a full map
@@ -42,6 +43,7 @@ mod event;
 mod fault;
 mod fragment;
 mod handshake;
+mod host;
 #[cfg(feature = "trial")]
 mod injected_fault;
 mod ipcache;
@@ -72,6 +74,7 @@ pub use handshake::{
     Allowance, BACKEND_KEYS_LEN, BackendKey, CALLS_LEN, Call, ConnectResult, ConnectStats, HANDSHAKES_LEN,
     Handshake, HandshakeKey, MAX_TRIES, TriedBackend,
 };
+pub use host::{EXEMPTIONS_LEN, Exemption, NODE_ADDRESSES_LEN, NodeAddress};
 #[cfg(feature = "trial")]
 pub use injected_fault::{InjectedFault, TRIAL_ADDRESSES};
 pub use ipcache::{
@@ -136,6 +139,7 @@ map_element! {
     Event => 64,
     EventBudget => 32,
     EventControl => 16,
+    Exemption => 20,
     Fault => 24,
     FaultTarget => 24,
     FragmentKey => 40,
@@ -152,6 +156,7 @@ map_element! {
     MasqueradeKey => 40,
     NameEntry => 32,
     NameKey => 20,
+    NodeAddress => 8,
     NodeConfig => 248,
     NodeEntry => 24,
     Owner => 48,

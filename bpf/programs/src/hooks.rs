@@ -3,6 +3,7 @@
 pub mod binds;
 pub mod external_services;
 pub mod faults;
+pub mod host;
 pub mod overlay;
 pub mod pod;
 pub mod pod_services;

@@ -1,7 +1,7 @@
 //! The identity and the node of an address, and the structure of identity numbers.
 
 use landbridge_bpf_maps::{
-    Address, BlockEntry, Direction, IpcacheEntry, NodeEntry, NodeNumber, PolicySet, identity,
+    Address, BlockEntry, Direction, IpcacheEntry, NodeAddress, NodeEntry, NodeNumber, PolicySet, identity,
 };
 
 use crate::packet::Flow;
@@ -17,6 +17,12 @@ pub trait Ipcache {
     ///
     /// An address in `ROUTERS` counts as the address of its node.
     fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry;
+
+    /// The entry of `NODE_ADDRESSES`, which is empty without host policies.
+    #[inline(always)]
+    fn node_address(&self, _: &Address) -> Option<NodeAddress> {
+        None
+    }
 
     /// Calls [`ipcache_entry`] with these maps. The kernel side returns the world for an unknown address.
     #[inline(always)]

@@ -7,6 +7,7 @@
 //!                                  ├─► service_nat         to a service: which backend? ─► selection, maglev
 //!                                  ├─► handshake           refused or unanswered: which backend next?
 //!                                  ├─► admission::admit    may it pass? ─► conntrack, policy, fragment
+//!                                  ├─► host                to or from the node: may a policy drop it?
 //!                                  ├─► masquerade          to the outside and back: which port of the node?
 //!                                  ├─► owners              a new translation: which old one makes room?
 //!                                  ├─► fault               between nodes: does a drill lose it?
@@ -34,6 +35,7 @@ pub mod flow_cache;
 pub mod fragment;
 pub mod handshake;
 pub mod hash;
+pub mod host;
 pub mod icmp_error;
 pub mod identity;
 pub mod ipcache;

@@ -107,6 +107,12 @@ pub fn existing_mapping<T: MasqueradeMappings>(
     is_ours.then_some(entry)
 }
 
+/// Whether the connection of a pod's packet was masqueraded.
+#[inline(always)]
+pub fn has_mapping<T: MasqueradeMappings>(tables: &T, flow: &Flow) -> bool {
+    tables.mapping(&key_of(flow)).is_some()
+}
+
 /// Whether a packet without an [existing mapping](existing_mapping) keeps its source: a reply to a client
 /// that connected to the pod's own address, or an error. `now` is the monotonic clock in nanoseconds.
 #[inline(always)]

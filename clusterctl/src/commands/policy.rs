@@ -1,4 +1,6 @@
-//! `clusterctl policy lint`: finds mistakes in network policies.
+//! `clusterctl policy`: finds mistakes in network policies, and shows what a change would do.
+
+mod preview;
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -10,6 +12,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use landbridge_api::policies::policies_client::PoliciesClient;
 use landbridge_api::policies::{File, Finding, LintRequest, LintResponse};
+use landbridge_apiserver::admin::policies::lint_files;
 use landbridge_output::{Format, Listing, Mark, Tone, escaped, print_line};
 use serde_json::json;
 
@@ -29,6 +32,7 @@ pub(crate) struct Policy {
 #[derive(Debug, Subcommand)]
 enum PolicyCommand {
     Lint(Lint),
+    Preview(preview::Preview),
 }
 
 /// Find likely mistakes in network policies
@@ -36,13 +40,16 @@ enum PolicyCommand {
 /// Reports policies that apply to no pods, rules that select nothing or repeat another rule, parts that cannot be evaluated, and
 /// selectors that leave out connected clusters by mistake. Compares them with the pods of all connected clusters.
 ///
-/// Checks the policies of the clusters, or those in files before you apply them.
+/// Checks the policies of the clusters, or those in files before you apply them. Files need no cluster.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 struct Lint {
     /// Check the policies in this file or folder instead; `-` reads standard input (repeatable)
     #[arg(short, long = "filename", value_name = "FILE")]
     files: Vec<PathBuf>,
+    /// Ask no cluster, and so do not check which pods the files select [default: if you name none, and none responds]
+    #[arg(long, requires = "files", conflicts_with_all = ["clusters", "context"])]
+    offline: bool,
     /// Output format
     #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
@@ -59,6 +66,9 @@ Examples:
   clusterctl policy lint -f policies/ a
   helm template shop | clusterctl policy lint -f - a
 
+  # Before you install Landbridge: who would lose what?
+  clusterctl policy lint -f policies/ --offline
+
 Exit codes:
   0  no mistakes found
   1  no cluster responded
@@ -72,24 +82,31 @@ impl Policy {
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         match &self.command {
             PolicyCommand::Lint(lint) => lint.run(),
+            PolicyCommand::Preview(preview) => preview.run(),
         }
     }
 }
 
 impl Lint {
     fn run(&self) -> anyhow::Result<ExitCode> {
-        let mut files = Vec::new();
-        for path in &self.files {
-            read(path, &mut files)?;
-        }
-        if files.is_empty() && !self.files.is_empty() {
-            bail!("no manifests found: their names end in .yaml, .yml or .json");
-        }
-        let request = LintRequest { files };
-        let responses = runtime()?.block_on(self.asking.call(async |cluster: &Cluster| {
-            let mut api = PoliciesClient::new(cluster.channel.clone());
-            api.lint(request.clone()).await
-        }))?;
+        let request = LintRequest { files: read_all(&self.files)? };
+        let lint = async |cluster: &Cluster| {
+            PoliciesClient::new(cluster.channel.clone()).lint(request.clone()).await
+        };
+        let needs_cluster = self.files.is_empty() || self.asking.names_clusters();
+        let responses = match (!self.offline).then(|| runtime()?.block_on(self.asking.call(lint))) {
+            Some(responses) if needs_cluster => responses?,
+            Some(Ok(responses)) if !responses.clusters.is_empty() => responses,
+            others => {
+                if let Some(Ok(responses)) = others {
+                    responses.report_unreachable();
+                }
+                Responses {
+                    clusters: vec![(String::new(), lint_files(&request.files))],
+                    unreachable: Vec::new(),
+                }
+            }
+        };
         let has_findings = responses.clusters.iter().any(|(_, response)| !response.findings.is_empty());
         let text = match self.output {
             Format::Table | Format::Wide => {
@@ -105,6 +122,16 @@ impl Lint {
         }
         Ok(responses.exit_code(has_findings))
     }
+}
+
+/// Reads all that the user has named.
+fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<File>> {
+    let mut files = Vec::new();
+    paths.iter().try_for_each(|path| read(path, &mut files))?;
+    if files.is_empty() && !paths.is_empty() {
+        bail!("no manifests found: their names end in .yaml, .yml or .json");
+    }
+    Ok(files)
 }
 
 /// Reads a file, all manifests of a folder, or standard input.
@@ -162,7 +189,11 @@ fn text(responses: &Responses<LintResponse>, of_files: bool) -> String {
         if response.omitted > 0 {
             lines.push(format!("  and {} more", response.omitted));
         }
-        let place = if of_files { format!("for cluster {cluster}") } else { format!("in cluster {cluster}") };
+        let place = match (cluster.as_str(), of_files) {
+            ("", _) => "checked offline".to_owned(),
+            (_, true) => format!("for cluster {cluster}"),
+            (_, false) => format!("in cluster {cluster}"),
+        };
         let policies = match response.policies {
             1 => "1 policy".to_owned(),
             count => format!("{count} policies"),

@@ -200,6 +200,11 @@ impl Asking {
         &self.contexts
     }
 
+    /// Whether the user has named a cluster.
+    pub(crate) const fn names_clusters(&self) -> bool {
+        !self.clusters.is_empty() || self.context.is_some()
+    }
+
     /// Finds the clusters that the user means.
     pub(crate) fn contexts(&self) -> anyhow::Result<Vec<ClusterContext>> {
         self.contexts.find_all(&[&self.clusters, self.context.as_slice()].concat())

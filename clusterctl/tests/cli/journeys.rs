@@ -407,6 +407,8 @@ impl Playground {
             format!(":15:15: M0602 {policy}"),
         ];
         assert_eq!((code, places.join("\n")), (3, expected.join("\n")), "{text}");
+        let (code, text) = self.run(&["policy", "lint", "-f", name, "--offline"]);
+        assert!(code == 3 && text.contains("can no longer reach") && !text.contains("M0604"), "{text}");
     }
 }
 

@@ -87,6 +87,10 @@ spec:
             - {name: LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY, value: {{ .Values.socketLB.hostNamespaceOnly | quote }}}
             - {name: LANDBRIDGE_AGENT_LOCALHOST_NODE_PORTS, value: {{ .Values.nodePort.localhost | quote }}}
             - {name: LANDBRIDGE_AGENT_POLICY_AUDIT_MODE, value: {{ .Values.policyAuditMode | quote }}}
+            - {name: LANDBRIDGE_AGENT_HOST_POLICY_AUDIT_MODE, value: {{ .Values.hostFirewall.auditMode | quote }}}
+            {{- if and .Values.k8sServiceHost (ne .Values.k8sServiceHost "hostIP") }}
+            - {name: LANDBRIDGE_AGENT_HOST_POLICY_EXEMPT, value: "{{ .Values.k8sServiceHost }}:{{ .Values.k8sServicePort }}"}
+            {{- end }}
             - {name: LANDBRIDGE_AGENT_DNS_DENIAL, value: {{ if eq .Values.dnsProxy.dnsRejectResponseCode "refused" }}refused{{ else }}nxdomain{{ end }}}
             - {name: LANDBRIDGE_AGENT_HUBBLE, value: {{ .Values.hubble.enabled | quote }}}
             - {name: LANDBRIDGE_AGENT_HUBBLE_SOCKET, value: /run/landbridge/hubble.sock}

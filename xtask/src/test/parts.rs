@@ -66,6 +66,7 @@ const PARTS: &[Part] = &[
         &[
             "kernels::packets_pass_on_6_1",
             "kernels::rules_for_dns_work_on_6_1",
+            "kernels::host_policies_work_on_6_1",
             "kernels::second_tries_work_on_6_1",
             "kernels::the_check_names_what_a_node_lacks_on_6_1",
         ],

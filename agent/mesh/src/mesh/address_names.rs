@@ -9,7 +9,7 @@ use landbridge_kvstore_schema::{
 
 use super::Mesh;
 use crate::maps::protocol_numbers;
-use crate::policy::{PolicyExplanation, PolicyLookup};
+use crate::policy::{HOST, PolicyExplanation, PolicyLookup};
 use crate::records::IpOwner;
 use crate::{MeshNode, NodeRef};
 
@@ -88,12 +88,20 @@ impl Mesh {
     ///
     /// `None` if no policy selects the pod in this direction, or if the pod is not on this node.
     pub fn explain_policy(&self, question: &PolicyLookup) -> Option<PolicyExplanation> {
-        let endpoint = self.endpoints.get(&IpAddr::from(question.pod))?;
+        let address = IpAddr::from(question.pod);
+        let is_host = || {
+            self.node_addresses.contains(&address) || self.this_node().is_some_and(|node| node.has(address))
+        };
+        let pod = match self.endpoints.get(&address) {
+            Some(endpoint) => &endpoint.pod,
+            None if self.policies.are_for_nodes() && is_host() => &HOST,
+            None => return None,
+        };
         let question = PolicyLookup {
             peer_address: self.address_in_policies(question.peer_address.into()).into(),
             ..*question
         };
-        self.policies.explain(&endpoint.pod, &question, self.local.id.max_clusters().local_bits())
+        self.policies.explain(pod, &question, self.local.id.max_clusters().local_bits())
     }
 
     /// Returns the address by which policies name a peer: that of the node, if it is the router of another node.

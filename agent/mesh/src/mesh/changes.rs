@@ -23,6 +23,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::Mesh;
+use super::hosts::KUBERNETES_API;
 use crate::nodes::ipcache::{is_single, node_of};
 use crate::{NodeRef, PathQuality, Reachability};
 
@@ -153,6 +154,7 @@ impl Mesh {
     pub(super) fn is_in_rules(&self, cluster: &ClusterName, name: &RecordName) -> bool {
         match name {
             RecordName::Service(service) => self.policies.refer_to(service),
+            RecordName::Node(_) => *cluster == self.local.cluster && self.policies.are_for_nodes(),
             RecordName::Ip(ip) if *cluster == self.local.cluster => {
                 let pod = || self.own.ips().get(ip)?.pod().and_then(|pod| self.pods.get(&pod));
                 self.policies.depend_on_addresses(cluster)
@@ -184,7 +186,8 @@ impl Mesh {
     pub(super) fn note_service(&mut self, name: &NamespacedName, before: Option<&LocalService>) {
         let Some(changes) = &mut self.changes else { return };
         let both = [before, self.services.get(name)];
-        changes.policies |= self.policies.refer_to(name);
+        changes.policies |=
+            self.policies.refer_to(name) || self.policies.are_for_nodes() && *name == *KUBERNETES_API;
         changes.all_services |=
             both.into_iter().flatten().any(|service| self.services_in_maps.has_external_backend(service));
         changes.services.insert(name.clone());

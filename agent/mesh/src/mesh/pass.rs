@@ -100,7 +100,20 @@ impl Mesh {
         let (cidrs, routers) = self.cidrs_and_routers(self.other_nodes(&topology));
         let (services, sources) = self.all_services(&topology);
         self.last_topology = Some(topology);
-        MapContents { ipcache, cidrs, ip_blocks, routers, nodes, endpoints, policy, sources, services }
+        let (exemptions, node_addresses) = (self.hosts.exemptions.clone(), self.hosts.node_addresses.clone());
+        MapContents {
+            ipcache,
+            cidrs,
+            ip_blocks,
+            routers,
+            nodes,
+            exemptions,
+            node_addresses,
+            endpoints,
+            policy,
+            sources,
+            services,
+        }
     }
 
     /// Computes the writes that turn `actual` into the desired contents.
@@ -174,7 +187,10 @@ impl Mesh {
         (desired.endpoints, (desired.policy, desired.ip_blocks)) = self.endpoints_and_policy(topology);
         (part.endpoints, part.policy) = (actual.endpoints.clone(), actual.policy.clone());
         part.ip_blocks.clone_from(&actual.ip_blocks);
-        let endpoints = desired.endpoints.iter();
+        (desired.exemptions, part.exemptions) = (self.hosts.exemptions.clone(), actual.exemptions.clone());
+        desired.node_addresses.clone_from(&self.hosts.node_addresses);
+        part.node_addresses.clone_from(&actual.node_addresses);
+        let endpoints = desired.endpoints.iter().filter(|(address, _)| **address != Endpoint::HOST_KEY);
         let changed = endpoints
             .filter(|(address, pod)| actual.ipcache.get(address) != Some(&ipcache::local_entry(pod)));
         changes.addresses.extend(changed.map(|(address, _)| IpAddr::from(*address)));

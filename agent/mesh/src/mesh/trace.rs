@@ -12,7 +12,7 @@
 mod arrival;
 mod departure;
 mod destination;
-mod first_packet;
+pub(super) mod first_packet;
 mod missing_backends;
 mod policies;
 

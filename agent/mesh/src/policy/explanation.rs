@@ -120,6 +120,22 @@ impl Policies {
             policies: decisive.map(|(name, _, _)| PolicyName::of_record(name)).collect(),
         })
     }
+
+    /// Whether the policies of a pod allow what no rule matches (`enableDefaultDeny: false`).
+    pub(crate) fn allow_by_default(&self, pod: &NamespacedName, direction: Direction) -> bool {
+        let mut policies =
+            self.subject(pod).and_then(|subject| self.active.get(subject)).into_iter().flatten();
+        policies.all(|(_, policy)| match direction {
+            Direction::Ingress => policy.ingress.is_none() || policy.default_allow[0],
+            Direction::Egress => policy.egress.is_none() || policy.default_allow[1],
+        })
+    }
+
+    /// Returns the numbers of all `toFQDNs` selectors in a rule set.
+    pub(crate) fn name_selectors(&self, set: PolicySet) -> Vec<u32> {
+        let selectors = self.rule_sets.find(set).into_iter().flat_map(|rules| &rules.selectors);
+        selectors.map(super::proxy_rules::number_of).collect()
+    }
 }
 
 /// Evaluates the rules of a single policy.

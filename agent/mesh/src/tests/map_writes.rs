@@ -53,6 +53,8 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
                 PolicySet(*index.get(&std::iter::once(0).chain(in_use.iter().copied()).collect::<Vec<_>>()))
             };
             MapContents {
+                exemptions: [].into(),
+                node_addresses: [].into(),
                 ipcache: entries
                     .into_iter()
                     .map(|(ip, (identity, index))| (pod(ip), entry(identity, index)))

@@ -45,6 +45,10 @@ impl Ipcache for MapContents {
         self.nodes.get(&number).copied()
     }
 
+    fn node_address(&self, address: &Address) -> Option<landbridge_bpf_maps::NodeAddress> {
+        self.node_addresses.get(address).copied()
+    }
+
     fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
         block_around(self, set, flow.peer_address(direction))
     }

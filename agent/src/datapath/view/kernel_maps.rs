@@ -5,8 +5,8 @@ use std::cell::Cell;
 use landbridge_agent_mesh::{LiveMaps, ServiceSpec};
 use landbridge_bpf_loader::{DatapathError, DatapathMaps, MapError};
 use landbridge_bpf_maps::{
-    Address, BlockEntry, Direction, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, PolicySet,
-    ServiceKey,
+    Address, BlockEntry, Direction, Endpoint, IpcacheEntry, NodeAddress, NodeEntry, NodeNumber, PolicyKey,
+    PolicySet, ServiceKey,
 };
 use landbridge_bpf_verdict::{Flow, Ipcache, Rules};
 
@@ -52,6 +52,10 @@ impl Ipcache for KernelMaps<'_> {
 
     fn node(&self, number: NodeNumber) -> Option<NodeEntry> {
         self.read(self.maps.find_node(number))
+    }
+
+    fn node_address(&self, address: &Address) -> Option<NodeAddress> {
+        self.read(self.maps.find_node_address(address))
     }
 
     fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {

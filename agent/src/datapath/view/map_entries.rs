@@ -160,8 +160,10 @@ impl NodeState<'_> {
         let (maps, live) = (self.datapath.maps(), self.datapath.live_maps());
         let ranges = CidrNames::of(maps);
         let (mut policies, mut left, mut omitted) = (Vec::new(), limit, 0);
-        for record in self.endpoints.iter().filter(|record| wanted.has(record.address.into())) {
-            let Some(endpoint) = live.find_endpoint(&record.address.into())? else { continue };
+        let pods = self.endpoints.iter().map(|record| (record.address.into(), record.pod().to_string()));
+        let subjects = [(Endpoint::HOST_KEY, "(node)".to_owned())].into_iter().chain(pods);
+        for (address, name) in subjects.filter(|(address, _)| wanted.has(*address)) {
+            let Some(endpoint) = live.find_endpoint(&address)? else { continue };
             for (direction, set) in [("ingress", endpoint.ingress), ("egress", endpoint.egress)] {
                 let mut rules = Limited::new(left);
                 let first = PolicyKey { set, ..PolicyKey::default() };
@@ -188,7 +190,7 @@ impl NodeState<'_> {
                 left -= rules.entries.len();
                 omitted += rules.omitted;
                 policies.push(PodPolicy {
-                    pod: record.pod().to_string(),
+                    pod: name.clone(),
                     direction: direction.to_owned(),
                     enforced: set != PolicySet::NOT_ENFORCED,
                     rules: rules.entries,

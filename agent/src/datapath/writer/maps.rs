@@ -71,6 +71,8 @@ impl Maps {
             ip_blocks: datapath.ip_blocks().entries()?,
             routers: datapath.routers().entries()?,
             nodes: datapath.nodes().entries()?,
+            exemptions: datapath.exemptions().entries()?.into_keys().collect(),
+            node_addresses: datapath.node_addresses().entries()?,
             endpoints: datapath.endpoints().entries()?,
             policy: datapath.policy().entries()?,
             sources: datapath.sources().entries()?.into_keys().collect(),
@@ -266,7 +268,10 @@ fn len(len: usize) -> u32 {
 /// Returns whether a policy is incomplete without this write: entries of its set, and the CIDRs of its rules.
 const fn is_policy_write(write: &MapWrite) -> bool {
     match write {
-        MapWrite::UpsertPolicy(..) | MapWrite::UpsertIpBlock(..) | MapWrite::UpsertRouter(..) => true,
+        MapWrite::UpsertPolicy(..)
+        | MapWrite::UpsertIpBlock(..)
+        | MapWrite::UpsertRouter(..)
+        | MapWrite::InsertExemption(_) => true,
         MapWrite::UpsertCidr(_, entry) => entry.identity >= identity::FIRST_LOCAL,
         _ => false,
     }
@@ -310,9 +315,10 @@ fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapW
 /// Executes writes of one kind with few system calls. Returns how many succeeded, counted from the first.
 fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
     use MapWrite::{
-        ClearNode, DeleteCidr, DeleteEndpoint, DeleteIpBlock, DeleteIpcache, DeletePolicy, DeleteRouter,
-        DeleteSource, InsertSource, RemoveService, SetNode, SetService, UpsertCidr, UpsertEndpoint,
-        UpsertIpBlock, UpsertIpcache, UpsertPolicy, UpsertRouter,
+        ClearNode, DeleteCidr, DeleteEndpoint, DeleteExemption, DeleteIpBlock, DeleteIpcache,
+        DeleteNodeAddress, DeletePolicy, DeleteRouter, DeleteSource, InsertExemption, InsertSource,
+        RemoveService, SetNode, SetService, UpsertCidr, UpsertEndpoint, UpsertIpBlock, UpsertIpcache,
+        UpsertNodeAddress, UpsertPolicy, UpsertRouter,
     };
     /// The fields of all writes of one kind.
     macro_rules! all {
@@ -353,7 +359,15 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
             tables.services().load(&services.collect()).map_err(|error| (0, error))
         }
         // Passes have only a few of these.
-        SetNode(..) | ClearNode(_) | InsertSource(_) | DeleteSource(_) | RemoveService(_) => return 0,
+        InsertExemption(_)
+        | DeleteExemption(_)
+        | UpsertNodeAddress(..)
+        | DeleteNodeAddress(_)
+        | SetNode(..)
+        | ClearNode(_)
+        | InsertSource(_)
+        | DeleteSource(_)
+        | RemoveService(_) => return 0,
     };
     // The caller repeats the failed write by itself and gets its error.
     outcome.map_or_else(|(written, _)| written, |()| writes.len())
@@ -375,6 +389,10 @@ fn execute(tables: &mut DatapathMaps, write: &MapWrite) -> Result<(), MapError> 
         MapWrite::DeletePolicy(key) => tables.policy().remove(key).map(drop),
         MapWrite::UpsertEndpoint(address, endpoint) => tables.endpoints().upsert(address, endpoint),
         MapWrite::DeleteEndpoint(address) => tables.endpoints().remove(address).map(drop),
+        MapWrite::InsertExemption(key) => tables.exemptions().upsert(key, &1),
+        MapWrite::DeleteExemption(key) => tables.exemptions().remove(key).map(drop),
+        MapWrite::UpsertNodeAddress(address, node) => tables.node_addresses().upsert(address, node),
+        MapWrite::DeleteNodeAddress(address) => tables.node_addresses().remove(address).map(drop),
         MapWrite::InsertSource(key) => tables.sources().upsert(key, &1),
         MapWrite::DeleteSource(key) => tables.sources().remove(key).map(drop),
         MapWrite::SetService(key, spec) => tables.services().set(*key, spec.settings, &spec.all_backends()),

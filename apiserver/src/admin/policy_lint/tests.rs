@@ -186,3 +186,32 @@ fn names_need_a_rule_for_dns_that_allows_them() {
     only(&format!("{names}{}", dns("web", "UDP", "*")), "M0607", "only over UDP");
     assert_eq!(findings(&names, &dns("web", "ANY", "*.x.io")), [""; 0]);
 }
+
+#[test]
+fn each_gap_is_listed_with_who_loses_what() {
+    let found = findings(&cilium("x", "{endpointSelector: {matchLabels: {app: web}}, egress: [
+        {toEndpoints: [{matchLabels: {app: db}}], authentication: {mode: required}, toPorts: [
+          {ports: [{port: '53', protocol: UDP}], listener: {}, serverNames: [a]}, {ports: [{port: '80'}]}]}],
+        ingress: [{fromEntities: [world], toPorts: [{ports: [{port: '9092'}], rules: {kafka: [{topic: a}]}}]}],
+        ingressDeny: [{fromGroups: [{}]}]}"), "");
+    let (web, db) = ("pods with app=web in namespace shop", "pods with app=db in namespace shop");
+    for (field, loss) in [
+        ("authentication", format!("{web} can no longer reach {db} at port 53/UDP (DNS) and 80, unless")),
+        ("listener", format!("{web} can no longer reach {db} at port 53/UDP (DNS), unless")),
+        ("serverNames", format!("{web} can no longer reach {db} at port 53/UDP (DNS), unless")),
+        ("kafka", format!("the entity world can no longer reach {web} at port 9092, unless")),
+        ("fromGroups", format!("{web} lose all ingress traffic")),
+    ] {
+        assert!(found.iter().any(|one| one.contains(field) && one.contains(&loss)), "{field}: {found:#?}");
+    }
+}
+
+#[test]
+fn a_host_policy_is_compared_with_nodes_and_has_no_names() {
+    let policy = "{apiVersion: cilium.io/v2, kind: CiliumClusterwideNetworkPolicy, metadata: {name: x}, spec: \
+        {nodeSelector: {matchLabels: {role: web}}, egress: [{toFQDNs: [{matchName: example.com}]}]}}";
+    let found = findings(policy, "");
+    assert_eq!(found.len(), 2, "{found:#?}");
+    assert!(found[0].contains("nodes with role=web can no longer reach example.com"), "{found:#?}");
+    assert!(found[1].starts_with("M0603 spec.nodeSelector: the policy applies to no node"), "{found:#?}");
+}

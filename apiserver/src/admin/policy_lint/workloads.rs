@@ -27,11 +27,20 @@ pub struct Workload {
 #[derive(Clone, Debug, Default)]
 pub struct Workloads {
     by_namespace: BTreeMap<String, BTreeMap<Workload, BTreeSet<OtherLabels>>>,
+    /// The labels of the nodes in the policies' own cluster.
+    pub(super) nodes: BTreeSet<BTreeMap<String, String>>,
+    pub(super) are_unknown: bool,
 }
 
 impl Workloads {
+    /// For files without a cluster, whose selectors cannot be checked.
+    pub fn unknown() -> Self {
+        Self { are_unknown: true, ..Self::default() }
+    }
+
     /// Adds the pods of the policies' own cluster.
     pub fn add_own(&mut self, objects: &Objects, cluster: &ClusterName, filter: &LabelFilter) {
+        self.nodes.extend(objects.nodes.values().map(|node| node.labels.clone()));
         let mut labels_of_namespaces = BTreeMap::new();
         for pod in objects.pods.values().filter(|pod| !pod.readiness.ended) {
             let namespace = &pod.name.namespace;

@@ -121,7 +121,11 @@ impl Reader<'_> {
                 rules.extend(self.rule(path, (field, direction), rule));
             }
         }
-        let selector = if self.policy.is_cilium() { "endpointSelector" } else { "podSelector" };
+        let selector = match policy.subject.on_nodes() {
+            Some(_) => "nodeSelector",
+            None if self.policy.is_cilium() => "endpointSelector",
+            None => "podSelector",
+        };
         Some(WrittenSpec { subject_path: self.path.field(selector), subject: policy.subject, rules })
     }
 

@@ -109,10 +109,15 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
                  landbridge-proxy and of the agent"
             ));
         }
-        if report.policy_audit_mode {
+        if report.policy_audit_mode || report.host_policy_audit_mode {
+            let (policies, flag) = if report.policy_audit_mode {
+                ("policies", "policy")
+            } else {
+                ("host policies", "host-policy")
+            };
             problems.push(&checks::AUDIT_MODE, format!(
-                "node {node}: policies are in audit mode (--policy-audit-mode), {} violations were reported \
-                 but not dropped; run `landbridge-agent monitor --verdict AUDIT` on the node to see them",
+                "node {node}: {policies} are in audit mode (--{flag}-audit-mode), {} violations were reported \
+                 but not dropped; `clusterctl observe --verdict AUDIT` shows them",
                 report.audited
             ));
         }

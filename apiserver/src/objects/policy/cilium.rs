@@ -10,6 +10,7 @@
 mod addresses;
 #[cfg(test)]
 mod crds;
+mod hosts;
 mod icmp;
 mod names;
 mod ports;
@@ -26,7 +27,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use super::label_selector::LabelSelector;
-use super::part::{RulePort, parse, read_list, with_effect, with_ports};
+use super::part::{Effect, RulePort, parse, read_list, with_effect, with_ports};
 use crate::objects::fields::{namespaced_name, object_name};
 use crate::objects::label_keys::NAMESPACE_LABEL;
 use crate::objects::{FieldError, FieldPath, NamedPolicy, PolicyKind, PolicyName, Warnings};
@@ -56,8 +57,8 @@ struct CiliumPolicy {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Rule {
     endpoint_selector: Option<LabelSelector>,
-    #[schemars(skip)]
-    node_selector: Option<IgnoredAny>,
+    #[serde(rename = "nodeSelector")]
+    _node_selector: Option<LabelSelector>,
     #[schemars(with = "Option<Vec<IngressRule>>")]
     ingress: Option<Vec<Value>>,
     #[schemars(with = "Option<Vec<IngressRule>>")]
@@ -256,41 +257,39 @@ fn read_rule(
     namespace: Option<&ObjectName>,
     warnings: &mut Warnings,
 ) -> Result<Option<Policy>, FieldError> {
-    let error = match parse::<Rule>(path, rule) {
-        Ok(Rule { endpoint_selector: None, node_selector: Some(_), .. }) => {
-            let error = path.field("nodeSelector").error("policies for nodes are not supported");
-            warnings.push(with_effect(error, "it has no effect"));
-            return Ok(None);
+    if !rule["nodeSelector"].is_null() {
+        if rule["endpointSelector"].is_null() {
+            return Ok(hosts::read_rule(path, rule, namespace, warnings));
         }
+        let error =
+            path.field("nodeSelector").error("a rule selects either pods or nodes, use a rule for each");
+        warnings.push(with_effect(error, Effect::RuleIsForPods));
+    }
+    let error = match parse::<Rule>(path, rule) {
         Ok(mut rule) => {
             if rule.endpoint_selector.as_mut().is_some_and(|selector| !selector.drop_reserved()) {
                 let error = path.field("endpointSelector").error("no pod has a reserved label");
-                warnings.push(with_effect(error, "the rule has no effect"));
+                warnings.push(with_effect(error, Effect::RuleIsIgnored));
                 return Ok(None);
             }
-            return rule.read(path, namespace, warnings).map(Some);
+            let selector = rule.endpoint_selector.take().ok_or_else(|| {
+                path.error("the rule has no endpointSelector, use endpointSelector: {} to select all pods")
+            })?;
+            let subject = read_subject(&path.field("endpointSelector"), &selector, namespace, warnings)?;
+            return Ok(Some(rule.read(path, subject, warnings)));
         }
         Err(error) => error,
     };
     // If the selector itself is invalid, the pods are unknown.
     let Subject { endpoint_selector } = parse(path, rule).map_err(|_| error.clone())?;
     let selector = endpoint_selector.ok_or_else(|| error.clone())?;
-    warnings.push(with_effect(error, "the policy denies all traffic of its pods"));
+    warnings.push(with_effect(error, Effect::PodsAreClosed));
     let subject = read_subject(&path.field("endpointSelector"), &selector, namespace, warnings)?;
     Ok(Some(Policy { subject, ingress: Some(Vec::new()), egress: Some(Vec::new()), ..Policy::default() }))
 }
 
 impl Rule {
-    fn read(
-        self,
-        path: &FieldPath,
-        namespace: Option<&ObjectName>,
-        warnings: &mut Warnings,
-    ) -> Result<Policy, FieldError> {
-        let selector = self.endpoint_selector.ok_or_else(|| {
-            path.error("the rule has no endpointSelector, use endpointSelector: {} to select all pods")
-        })?;
-        let subject = read_subject(&path.field("endpointSelector"), &selector, namespace, warnings)?;
+    fn read(self, path: &FieldPath, subject: Selector, warnings: &mut Warnings) -> Policy {
         let default_deny = self.enable_default_deny.unwrap_or_default();
         let policy = Policy {
             subject,
@@ -313,7 +312,7 @@ impl Rule {
         if policy.ingress.is_none() && policy.egress.is_none() {
             warnings.push(path.error("the rule has neither ingress nor egress, so that it has no effect"));
         }
-        Ok(policy)
+        policy
     }
 }
 
@@ -361,10 +360,10 @@ fn direction<R: DeserializeOwned + Into<DirectionRule>>(
             match parse::<R>(&path, rule).and_then(|rule| rule.into().read(&path, deny, warnings)) {
                 Ok(read) => rules.extend(read),
                 Err(error) if deny || restricts_other_rules(rule) => {
-                    warnings.push(with_effect(error, "the rule denies all traffic"));
+                    warnings.push(with_effect(error, Effect::RuleDeniesAll));
                     rules.push(PolicyRule { deny: true, ..PolicyRule::default() });
                 }
-                Err(error) => warnings.push(with_effect(error, "the rule allows nothing")),
+                Err(error) => warnings.push(with_effect(error, Effect::RuleAllowsNothing)),
             }
         }
     }

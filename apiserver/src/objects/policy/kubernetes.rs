@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::cilium::address_range;
 use super::label_selector::LabelSelector;
-use super::part::{RulePort, parse, read_list, with_effect, with_ports};
+use super::part::{Effect, RulePort, parse, read_list, with_effect, with_ports};
 use crate::objects::fields::{end_port, namespaced_name, port, protocol};
 use crate::objects::label_keys::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
 use crate::objects::{FieldError, FieldPath, NamedPolicy, PolicyKind, PolicyName, Warnings};
@@ -97,7 +97,7 @@ impl NamedPolicy {
         let path = FieldPath::of(&["spec"]);
         let spec = parse::<Spec>(&path, &spec).or_else(|error| {
             let Subject { pod_selector, policy_types } = parse(&path, &spec)?;
-            warnings.push(with_effect(error, "the policy allows nothing"));
+            warnings.push(with_effect(error, Effect::PolicyAllowsNothing));
             // A later version of Kubernetes may have more fields. Without `policyTypes`, egress may be meant, too.
             let both = || ["Ingress", "Egress"].map(str::to_owned).to_vec();
             let types = policy_types.filter(|types| !types.is_empty()).unwrap_or_else(both);
@@ -160,7 +160,7 @@ fn read_rules(
     for (at, rule) in rules.iter().enumerate() {
         match read(&path.index(at), rule, warnings) {
             Ok(rules) => readable.extend(rules),
-            Err(error) => warnings.push(with_effect(error, "the rule allows nothing")),
+            Err(error) => warnings.push(with_effect(error, Effect::RuleAllowsNothing)),
         }
     }
     readable

@@ -62,7 +62,7 @@ pub(super) fn read_list<T>(
         match read(&path.index(at), element) {
             Ok(element) => readable.push(element),
             Err(error) if deny => return Err(error),
-            Err(error) => warnings.push(with_effect(error, "this part allows nothing")),
+            Err(error) => warnings.push(with_effect(error, Effect::PartAllowsNothing)),
         }
     }
     Ok(readable)
@@ -121,7 +121,40 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
     by_number.into_iter().chain(others).chain(for_dns).collect()
 }
 
+/// What a policy does instead of a part that cannot be evaluated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    PartAllowsNothing,
+    PartMatchesNothing,
+    RuleAllowsNothing,
+    RuleDeniesAll,
+    RuleIsIgnored,
+    RuleIsForPods,
+    PolicyAllowsNothing,
+    PodsAreClosed,
+    NodesAreClosed,
+}
+
+impl Effect {
+    const TEXTS: [(Self, &str); 9] = [
+        (Self::PartAllowsNothing, "this part allows nothing"),
+        (Self::PartMatchesNothing, "this part matches nothing"),
+        (Self::RuleAllowsNothing, "the rule allows nothing"),
+        (Self::RuleDeniesAll, "the rule denies all traffic"),
+        (Self::RuleIsIgnored, "the rule has no effect"),
+        (Self::RuleIsForPods, "the rule applies only to pods"),
+        (Self::PolicyAllowsNothing, "the policy allows nothing"),
+        (Self::PodsAreClosed, "the policy denies all traffic of its pods"),
+        (Self::NodesAreClosed, "the policy denies all traffic of the nodes that it may select"),
+    ];
+
+    /// Returns the effect that a warning about a policy ends with.
+    pub fn of(warning: &FieldError) -> Option<Self> {
+        Self::TEXTS.into_iter().find_map(|(effect, text)| warning.message.ends_with(text).then_some(effect))
+    }
+}
+
 /// Adds to an error what the policy does instead.
-pub(super) fn with_effect(error: FieldError, effect: &str) -> FieldError {
-    FieldError { message: format!("{}; {effect}", error.message), ..error }
+pub(super) fn with_effect(error: FieldError, effect: Effect) -> FieldError {
+    FieldError { message: format!("{}; {}", error.message, Effect::TEXTS[effect as usize].1), ..error }
 }

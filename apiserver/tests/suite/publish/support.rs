@@ -25,6 +25,7 @@ pub(crate) fn facts(cluster: &str, id: u32) -> ClusterFacts {
             cluster_id: ClusterId::new(id, MaxClusters::Of255).unwrap(),
         },
         version: "0.1.0".to_owned(),
+        ports: [2379].into(),
         cidrs: ClusterCidrs {
             services: Some("10.96.0.0/16".parse().unwrap()),
             services6: Some("fd10:96::/112".parse().unwrap()),

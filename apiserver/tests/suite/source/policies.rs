@@ -235,12 +235,34 @@ fn a_policy_applies_to_its_own_namespace() {
 
 /// Cilium, "Host Policies".
 #[test]
-fn a_policy_for_nodes_has_no_effect() {
+fn only_a_clusterwide_policy_selects_nodes() {
     let found = check(&cilium("nodeSelector: {}\ningress: [{}]"));
     let problems: Vec<_> = found.problems.iter().map(ToString::to_string).collect();
     assert!(matches!(&problems[..], [one] if one.contains("no effect")), "{problems:?}");
     assert!(found.objects.policies.values().all(|policy| policy.rules.is_empty()));
     assert!(found.objects.unreadable_policies.is_empty());
+}
+
+#[test]
+fn a_host_policy_that_cannot_be_read_closes_its_nodes_and_no_pod() {
+    let labels = [("role".to_owned(), "web".to_owned())].into();
+    for (spec, is_selected) in [
+        ("{nodeSelector: {matchLabels: {node:role: web}}, ingres: []}", true),
+        ("{nodeSelector: {matchLabels: {role: db}}, ingres: []}", false),
+        ("{nodeSelector: {matchLabel: {role: db}}, ingress: [{}]}", true),
+    ] {
+        let found = check(&format!(
+            "{{apiVersion: cilium.io/v2, kind: CiliumClusterwideNetworkPolicy, metadata: {{name: x}}, spec: {spec}}}"
+        ));
+        assert!(found.objects.unreadable_policies.is_empty() && found.problems.len() == 1, "{spec}");
+        let rule = &found.objects.policies.values().next().unwrap().rules[0];
+        assert_eq!(
+            (rule.subject.selects_node(&labels), rule.egress.as_deref()),
+            (is_selected, Some(&[][..])),
+            "{spec}"
+        );
+        assert!(!rule.subject.selects(&"k8s:role=web;k8s:host=;".parse().unwrap()));
+    }
 }
 
 #[test]

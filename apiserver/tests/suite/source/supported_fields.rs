@@ -85,7 +85,7 @@ fn compare_policy(
             .unwrap_or_else(|| panic!("{parent}: {messages}"));
         let expected: BTreeSet<&str> =
             expected.lines().next().unwrap().split('`').skip(1).step_by(2).collect();
-        let without_effect = ["labels", "description", "log", "nodeSelector"];
+        let without_effect = ["labels", "description", "log"];
         let expected: BTreeSet<&str> =
             expected.into_iter().filter(|field| !without_effect.contains(field)).collect();
         assert_eq!(documented_here, expected, "fields in {parent}");

@@ -109,7 +109,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
         reply_to_probe(ctx, &flow).and_then(|()| set_host_packet(ctx)).or_drop(IN)?;
         return send_back(ctx, tunnel_source);
     }
-    if may_be_external(&flow) {
+    // Host ports are at the underlay addresses.
+    if may_be_external(&flow) || !is_of_this_node(&flow.destination) {
         TailCallArgs { peer: claimed, status: ConntrackStatus::default() }.write(ctx);
         return tail_call(ctx, Step::ExternalReply, IN);
     }

@@ -12,6 +12,7 @@ use landbridge_bpf_verdict::{
 
 use crate::config::{is_direct, overlay_interface, overlay_port, to_underlay};
 use crate::hooks::external_services::decrement_ttl;
+use crate::hooks::host::protected_node;
 use crate::hooks::proxy::FROM_PROXY;
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
@@ -79,7 +80,6 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         return tail_call(ctx, Step::PodNdp, OUT);
     }
     flow.translated = if is_translated { Translated::FOR_POD } else { Translated::NOT };
-    let len = ctx.len();
     // An odd generation is never cached: the packet that arrives next still has the service's address.
     let mut generation = generation() | u32::from(is_translated);
     let sender = match endpoint(&flow.source) {
@@ -129,7 +129,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         return tail_call(ctx, Step::ExternalReply, OUT);
     }
     if let Some(receiver) = receiver {
-        count(Reason::FORWARDED, OUT, len);
+        count(Reason::FORWARDED, OUT, ctx.len());
         let ingress_status = check_endpoint(ctx, receiver, IN, &mut flow, sender.identity).or_drop(IN)?;
         if !is_translated && is_ttl_expired(&flow) {
             return Ok(drop_with_error(ctx, &flow, sender, IcmpError::TimeExceeded, Reason::TTL_EXCEEDED));
@@ -140,7 +140,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             return tail_call(ctx, if is_service_reply { Step::PodReply } else { Step::PodHairpin }, IN);
         }
         let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
-        count(Reason::FORWARDED, IN, len);
+        count(Reason::FORWARDED, IN, ctx.len());
         cache_flow(
             ctx,
             &flow,
@@ -154,13 +154,16 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     if is_tunnel_packet(&flow) && !is_allocated(destination.identity) {
         return Err(Dropped { reason: Reason::ENCAPSULATION_PROHIBITED, direction: OUT });
     }
-    let is_outside = destination.node == NodeNumber::NONE;
+    let is_for_node = destination.identity == identity::REMOTE_NODE && destination.node == NodeNumber::NONE;
+    let node =
+        if is_for_node && !is_direct() { protected_node(&flow, sender, status) } else { destination.node };
+    let is_outside = node == NodeNumber::NONE;
     let mut underlay = Address::default();
     let (mut target, mut mtu) = (sender.identity, 0);
     // The rest is the same for all ways, because the verifier follows each of them to the end.
     let (forward_to, point) = if !is_outside && !is_direct() {
-        underlay = node_underlay(destination.node).or_drop(OUT)?;
-        mtu = tunnel_mtu(destination.node, &flow);
+        underlay = node_underlay(node).or_drop(OUT)?;
+        mtu = tunnel_mtu(node, &flow);
         if !is_translated && mtu != 0 && is_too_big(ctx, &flow, mtu) {
             let error = IcmpError::PacketTooBig(mtu as u16);
             return Ok(drop_with_error(ctx, &flow, sender, error, Reason::FRAGMENTATION_NEEDED));
@@ -187,7 +190,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             (ForwardTo::Uplink, TracePoint::ToNetwork)
         }
     };
-    count(Reason::FORWARDED, OUT, len);
+    count(Reason::FORWARDED, OUT, ctx.len());
     let cached = (Hook::FromPod, forward_to, None, Some((&underlay, mtu as u16)), target);
     cache_flow(ctx, &flow, status, generation, cached);
     trace(ctx, &flow, point, OUT, identities, status);

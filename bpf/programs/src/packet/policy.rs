@@ -28,6 +28,35 @@ pub fn check_endpoint(
     peer: u32,
 ) -> Result<ConntrackStatus, Reason> {
     let is_ingress = matches!(direction, Direction::Ingress);
+    let number = check_and_report(ctx, endpoint, is_ingress, flow, peer);
+    let number = if is_ingress { mark_reply_to_proxy(endpoint, flow, peer, number) } else { number };
+    to_status(after_check(ctx, flow, endpoint.tag(), is_ingress, number))
+}
+
+/// Like [`check_endpoint`], for the node itself, which has neither a proxy nor second tries.
+///
+/// # Errors
+/// The drop reason.
+#[inline(always)]
+pub fn check_host(
+    ctx: &TcContext,
+    host: &Endpoint,
+    direction: Direction,
+    flow: &mut Flow,
+    peer: u32,
+) -> Result<(), Reason> {
+    to_result(check_and_report(ctx, host, matches!(direction, Direction::Ingress), flow, peer) & 0xff)
+}
+
+/// Returns the result of [`check_endpoint_global`].
+#[inline(always)]
+fn check_and_report(
+    ctx: &TcContext,
+    endpoint: &Endpoint,
+    is_ingress: bool,
+    flow: &mut Flow,
+    peer: u32,
+) -> u64 {
     let number = check_endpoint_global(endpoint, u32::from(is_ingress), flow, peer);
     if (if is_ingress { endpoint.ingress } else { endpoint.egress }) != PolicySet::NOT_ENFORCED {
         report_verdict_global(
@@ -38,8 +67,7 @@ pub fn check_endpoint(
             number | u64::from(peer) << 32,
         );
     }
-    let number = if is_ingress { mark_reply_to_proxy(endpoint, flow, peer, number) } else { number };
-    to_status(after_check(ctx, flow, endpoint.tag(), is_ingress, number))
+    number
 }
 
 /// See [`check_endpoint`]. Returns the drop reason, or the [`ConntrackStatus`] in the second byte.

@@ -21,12 +21,14 @@ const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 /// The kernel has found a route, but does not know the link-layer address of the next hop yet.
 const BPF_FIB_LKUP_RET_NO_NEIGH: i64 = 7;
+/// It has found a route with too small an MTU.
+const BPF_FIB_LKUP_RET_FRAG_NEEDED: i64 = 8;
 
 /// Returns the uplink through which a packet of a pod leaves the node, and is masqueraded there. 0 if the packet is
 /// left to the network stack.
 #[inline(always)]
 pub fn uplink_to_outside(ctx: &TcContext, flow: &Flow) -> u32 {
-    if is_left_to_stack(&flow.destination) { 0 } else { routed_uplink_global(ctx.skb.skb, flow) as u32 }
+    if is_left_to_stack(&flow.destination) { 0 } else { routed_uplink(ctx, flow) }
 }
 
 /// Whether the network stack forwards packets between pods and this address outside, in both directions.
@@ -43,14 +45,26 @@ pub fn is_left_to_stack(outside: &Address) -> bool {
 #[inline(always)]
 pub fn uplink_towards(ctx: &TcContext, flow: &Flow) -> u32 {
     let has_several = uplink_interface(1) != 0;
-    let routed = if has_several { routed_uplink_global(ctx.skb.skb, flow) as u32 } else { 0 };
+    let routed = if has_several { routed_uplink(ctx, flow) } else { 0 };
     if routed == 0 { uplink_interface(0) } else { routed }
 }
 
+/// Whether the network stack would forward a packet. Otherwise it is for the node, if for anybody.
+#[inline(always)]
+pub fn is_forwarded(ctx: &TcContext, flow: &Flow) -> bool {
+    route_global(ctx.skb.skb, flow) != 0
+}
+
 /// Returns the interface index of the uplink that the route of a packet leads through, or 0.
+#[inline(always)]
+fn routed_uplink(ctx: &TcContext, flow: &Flow) -> u32 {
+    route_global(ctx.skb.skb, flow) as u32
+}
+
+/// Returns [`routed_uplink`] in the lower half, and [`is_forwarded`] in the upper one.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn routed_uplink_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+pub extern "C" fn route_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
     // SAFETY: the struct consists of numbers.
@@ -69,5 +83,6 @@ pub extern "C" fn routed_uplink_global(skb: *mut __sk_buff, flow: *const Flow) -
     // SAFETY: the helper gets the size of the struct, and accesses nothing behind it.
     let outcome = unsafe { bpf_fib_lookup(skb.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
     let has_route = outcome == 0 || outcome == BPF_FIB_LKUP_RET_NO_NEIGH;
-    if has_route && is_uplink(route.ifindex) { u64::from(route.ifindex) } else { 0 }
+    let forwarded = u64::from(has_route || outcome == BPF_FIB_LKUP_RET_FRAG_NEEDED) << 32;
+    forwarded | if has_route && is_uplink(route.ifindex) { u64::from(route.ifindex) } else { 0 }
 }

@@ -9,8 +9,8 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Address, BlockEntry, BlockKey, Direction, Endpoint, IpcacheEntry, IpcacheLine, NODES_LEN, NodeEntry,
-    NodeNumber, PolicyEntry, PolicyKey, PolicySet, Reason, identity,
+    Address, BlockEntry, BlockKey, Direction, Endpoint, IpcacheEntry, IpcacheLine, NODE_ADDRESSES_LEN,
+    NODES_LEN, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, Reason, identity,
 };
 use landbridge_bpf_verdict::{
     Decision, Flow, Ipcache, PolicyQuery, Rules, identity as addresses,
@@ -41,6 +41,13 @@ static IP_BLOCKS: LpmTrie<Block, BlockEntry, { 1 << 16 }> = LpmTrie::new();
 #[btf_map]
 static ROUTERS: HashMap<Address, Address, { NODES_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> =
     HashMap::new();
+#[btf_map]
+static NODE_ADDRESSES: HashMap<
+    Address,
+    NodeAddress,
+    { NODE_ADDRESSES_LEN as usize },
+    { BPF_F_NO_PREALLOC as usize },
+> = HashMap::new();
 #[btf_map]
 static NODES: Array<NodeEntry, { NODES_LEN as usize }> = Array::new();
 #[btf_map]
@@ -76,6 +83,12 @@ impl Ipcache for Maps {
     #[inline(always)]
     fn node(&self, number: NodeNumber) -> Option<NodeEntry> {
         NODES.get(number.0).copied()
+    }
+
+    #[inline(always)]
+    fn node_address(&self, address: &Address) -> Option<NodeAddress> {
+        // SAFETY: entries are replaced as a whole, and copied at once.
+        unsafe { NODE_ADDRESSES.get(*address) }.copied()
     }
 
     #[inline(always)]

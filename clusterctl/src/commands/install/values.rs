@@ -42,6 +42,7 @@ pub(super) struct Values {
     #[serde(rename = "enableIPv4Masquerade")]
     enable_ipv4_masquerade: bool,
     policy_audit_mode: bool,
+    host_firewall: HostFirewall,
     proxy: Proxy,
     dns_proxy: DnsProxy,
     hubble: Hubble,
@@ -62,6 +63,12 @@ pub(super) struct Values {
 struct Proxy {
     enabled: bool,
     resources: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct HostFirewall {
+    audit_mode: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]

@@ -63,6 +63,9 @@ pub struct NodeReport {
     pub proxy: ProxyState,
     /// In audit mode, traffic that policies would deny is reported but not dropped.
     pub policy_audit_mode: bool,
+    /// The same for host policies alone.
+    #[serde(skip_serializing_if = "is_default")]
+    pub host_policy_audit_mode: bool,
     /// Number of policy verdicts in audit mode that would have denied traffic, since the agent started: one
     /// for each new connection, and about one a second while it continues.
     pub audited: u64,

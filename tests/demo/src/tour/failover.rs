@@ -113,9 +113,9 @@ fn fail_and_recover(
     let what = format!("cluster {healthy} to answer all requests");
     let time =
         clients.wait_until(healthy, &what, |seen| seen.time_to_settle(cut, Some(healthy), MIN_GOOD))?;
-    let (failed, sent) = clients.failed(healthy, cut, cut + time)?;
+    let (failed, sent) = clients.failed(healthy, cut, SystemTime::now())?;
     report(format_args!(
-        "after {:.2} s, cluster {healthy} answers all requests of its clients; {failed} of {sent} failed until then",
+        "after {:.2} s, cluster {healthy} answers all requests of its clients; {failed} of {sent} failed",
         time.as_secs_f64()
     ))?;
 

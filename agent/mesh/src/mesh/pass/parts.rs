@@ -7,11 +7,12 @@ use std::sync::Arc;
 use landbridge_bpf_maps::{
     Address, Endpoint, IpcacheEntry, NODES_LEN, NodeEntry, NodeNumber, ServiceKey, SourceKey,
 };
-use landbridge_kvstore_schema::{HostPort, LocalService, NamespacedName, NumericIdentity};
+use landbridge_kvstore_schema::{HostPort, LocalPod, LocalService, NamespacedName, NumericIdentity};
 
 use crate::nodes::ipcache::{self, Ipcache};
 use crate::nodes::numbers;
 use crate::nodes::topology::{MeshNode, Topology};
+use crate::policy::{EndpointRules, HOST, Policies, Subject};
 use crate::records::RemoteService;
 use crate::services::{host_ports, node_ports};
 use crate::{Mesh, Problem, ServiceSpec, policy};
@@ -22,7 +23,7 @@ impl Mesh {
     }
 
     /// Leaves out this node, and others without a number.
-    pub(super) fn with_numbers<'a>(
+    pub(in crate::mesh) fn with_numbers<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
     ) -> impl Iterator<Item = (NodeNumber, &'a MeshNode)> {
@@ -47,9 +48,8 @@ impl Mesh {
     ) -> BTreeMap<Address, IpcacheEntry> {
         let mut ipcache = Ipcache::new(&self.local, topology, &self.numbers);
         ipcache.add_nodes(&self.node_addresses);
-        ipcache
-            .addresses
-            .extend(endpoints.iter().map(|(address, pod)| (*address, ipcache::local_entry(pod))));
+        let pods = endpoints.iter().filter(|(address, _)| **address != Endpoint::HOST_KEY);
+        ipcache.addresses.extend(pods.map(|(address, pod)| (*address, ipcache::local_entry(pod))));
         for (cluster, records) in self.clusters() {
             ipcache.add_records(cluster, records);
         }
@@ -140,7 +140,55 @@ impl Mesh {
             }
         }
         self.last_pass.endpoint_problems = problems.into_iter().collect();
-        let in_rules = self.services.iter().filter(|(name, _)| self.policies.refer_to(name));
+        let mut policies = std::mem::take(&mut self.policies);
+        let (by_subject, policy) = self.rule_sets_of(&mut policies, &self.last_pods, topology);
+        self.policies = policies;
+        let with_rules = |name: &NamespacedName| {
+            let subject = self.policies.subject(name)?;
+            let EndpointRules { ingress, egress, port_prefixes, ingress_unused_forms, egress_unused_forms } =
+                *by_subject.get(subject)?;
+            let rules = Endpoint {
+                ingress,
+                egress,
+                port_prefixes,
+                ingress_unused_forms,
+                egress_unused_forms,
+                ..Endpoint::default()
+            };
+            Some(Endpoint { identity: subject.identity.0, ..rules })
+        };
+        let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
+        let pods = self.endpoints.iter().filter_map(|(ip, endpoint)| {
+            let entry = Endpoint {
+                interface: endpoint.interface,
+                mac: endpoint.mac,
+                host_mac: endpoint.host_mac,
+                id: endpoint.id,
+                flags: flag(endpoint.is_audited, Endpoint::AUDIT)
+                    | flag(endpoint.is_rate_limited, Endpoint::RATE_LIMITED),
+                ..with_rules(&endpoint.pod)?
+            };
+            Some((Address::from(*ip), entry))
+        });
+        let flags = flag(self.hosts.settings.is_audited, Endpoint::AUDIT);
+        let host =
+            with_rules(&HOST).map(|rules| Endpoint { interface: Endpoint::HOST_INTERFACE, flags, ..rules });
+        let endpoints = pods.chain(host.map(|host| (Endpoint::HOST_KEY, host)));
+        let endpoints = endpoints.collect();
+        self.proxy_rules = Arc::new(self.policies.proxy_rules(&endpoints));
+        self.hosts.exemptions = host.map(|_| self.exemptions(&self.policies, topology)).unwrap_or_default();
+        self.hosts.node_addresses = self.addresses_of_hosts(topology);
+        (endpoints, policy)
+    }
+
+    /// Computes the rule sets that `policies` give to `pods` and to the node.
+    pub(in crate::mesh) fn rule_sets_of(
+        &self,
+        policies: &mut Policies,
+        pods: &BTreeMap<NamespacedName, LocalPod>,
+        topology: &Topology,
+    ) -> (BTreeMap<Subject, EndpointRules>, policy::RuleMaps) {
+        let in_rules = self.services.iter().filter(|(name, _)| policies.refer_to(name));
         let backends =
             in_rules.map(|(name, service)| (name, self.backends(name, service, topology))).collect();
         let context = policy::PolicyContext {
@@ -153,28 +201,6 @@ impl Mesh {
             pod_families: [IpAddr::is_ipv4, IpAddr::is_ipv6].map(|is| self.endpoints.keys().any(is)),
             limits: self.limits,
         };
-        let (by_subject, policy) = self.policies.rule_sets_of(&self.last_pods, &context);
-        let endpoints = self.endpoints.iter().filter_map(|(ip, endpoint)| {
-            let subject = self.policies.subject(&endpoint.pod)?;
-            let sets = by_subject.get(subject)?;
-            let entry = Endpoint {
-                interface: endpoint.interface,
-                identity: subject.identity.0,
-                ingress: sets.ingress,
-                egress: sets.egress,
-                mac: endpoint.mac,
-                host_mac: endpoint.host_mac,
-                id: endpoint.id,
-                port_prefixes: sets.port_prefixes,
-                ingress_unused_forms: sets.ingress_unused_forms,
-                egress_unused_forms: sets.egress_unused_forms,
-                flags: if endpoint.is_audited { Endpoint::AUDIT } else { 0 }
-                    | if endpoint.is_rate_limited { Endpoint::RATE_LIMITED } else { 0 },
-            };
-            Some((Address::from(*ip), entry))
-        });
-        let endpoints = endpoints.collect();
-        self.proxy_rules = Arc::new(self.policies.proxy_rules(&endpoints));
-        (endpoints, policy)
+        policies.rule_sets_of(pods, &context)
     }
 }

@@ -4,15 +4,15 @@ use std::net::IpAddr;
 
 use landbridge_bpf_maps::{Direction, Reason, identity};
 
-use super::first_packet::identity_of;
+use super::first_packet::{identity_of, service_at};
 use super::{Arrival, FirstPacket, LiveMaps, Named, Step, StepKind};
 use crate::Mesh;
 
 impl Mesh {
     /// Follows a connection from its arrival at this node to the pod.
     pub fn arrive(&self, maps: &impl LiveMaps, packet: &FirstPacket, arrival: Arrival) -> Vec<Step> {
+        let (packet, mut steps) = (&to_host_port(maps, *packet), Vec::new());
         let FirstPacket { source, destination, .. } = *packet;
-        let mut steps = Vec::new();
         let names = self.address_names(&[IpAddr::from(source)].into());
         let client = Named(names.values().next(), source);
         let sender = match packet.sender(maps, arrival, self.identity_bits()) {
@@ -36,7 +36,9 @@ impl Mesh {
                 self.policy_step(maps, (pod, &endpoint), Direction::Ingress, packet, sender)
             }
             _ if identity_of(maps, &destination) == identity::HOST => {
-                Step::passed(StepKind::Ingress, "no policy restricts connections to nodes".to_owned())
+                let step = self.host_step(maps, Direction::Ingress, packet, sender);
+                let text = format!("no policy restricts ingress of node {}", self.local.node);
+                step.unwrap_or_else(|| Step::passed(StepKind::Ingress, text))
             }
             _ => {
                 let text = format!("the node has no pod with the address {address}");
@@ -65,5 +67,17 @@ impl Mesh {
             self.local.cluster
         );
         Step::failed(StepKind::Arrival, Some(reason), text, advice)
+    }
+}
+
+/// Returns the packet that a pod gets, if this one is for its host port. Host policies do not see it.
+fn to_host_port(maps: &impl LiveMaps, packet: FirstPacket) -> FirstPacket {
+    let is_for_node = identity_of(maps, &packet.destination) == identity::HOST;
+    let service = service_at(maps, packet.destination, packet.port, packet.protocol).filter(|_| is_for_node);
+    match service.as_ref().map(|service| &service.backends[..]) {
+        Some([pod]) if maps.endpoint(&pod.address).is_some() => {
+            FirstPacket { destination: pod.address, port: u16::from_be_bytes(pod.port), ..packet }
+        }
+        _ => packet,
     }
 }

@@ -81,7 +81,7 @@ impl Mesh {
             steps: Vec::new(),
             arrival: None,
         };
-        let route = way.packet.route(maps, is_direct);
+        let route = way.packet.route(maps, is_direct, question.sender != Sender::Node);
         let Some(source) = self.source_address(&question.sender, address, route.ok()) else {
             let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
             let text = format!("the sender has no {family} address, and {address} is one");
@@ -124,6 +124,14 @@ impl Mesh {
                 way.steps.push(step);
             }
         }
+        if question.sender == Sender::Node && route != Ok(Route::SameNode) {
+            way.steps.extend(self.host_step(
+                maps,
+                Direction::Egress,
+                &way.packet,
+                identity_of(maps, &destination),
+            ));
+        }
         let step = self.route_step(&way, route);
         let is_reachable = step.obstacle.is_none();
         way.steps.push(step);
@@ -133,6 +141,14 @@ impl Mesh {
             Ok(Route::Tunnel(_)) => self
                 .this_node()
                 .map(|node| Arrival::Tunnel { source: Address::from(node.underlay), identity: own_identity }),
+            Ok(Route::Outside) if matches!(way.receiver, Some(AddressName::Node(_))) => {
+                if !is_direct && way.steps.iter().all(|step| step.obstacle.is_none()) {
+                    // The node masquerades the packet.
+                    way.packet.source =
+                        self.source_address(&Sender::Node, address, None).unwrap_or(source).into();
+                }
+                Some(Arrival::Underlay)
+            }
             Ok(Route::Outside) | Err(_) => None,
         };
         way.arrival = way.arrival.filter(|_| is_reachable);

@@ -1,15 +1,17 @@
 //! Decides about the first packet of a new connection, with the functions of the BPF programs.
 
+use std::collections::BTreeSet;
+
 use landbridge_bpf_maps::{
-    Address, BlockEntry, ConnectionKey, Direction, Endpoint, FragmentKey, FragmentPorts, IpcacheEntry,
-    NodeEntry, NodeNumber, PolicyKey, PolicySet, Reason, ServiceKey, identity,
+    Address, BlockEntry, ConnectionKey, Direction, Endpoint, Exemption, FragmentKey, FragmentPorts,
+    IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, PolicySet, Reason, ServiceKey, identity,
 };
 use landbridge_bpf_verdict::packet::{IcmpKind, protocol, tcp};
 use landbridge_bpf_verdict::{
-    Connections, ConntrackStatus, Flow, Fragments, Ipcache, Rules, admit, ipcache_entry, sender,
+    Connections, ConntrackStatus, Flow, Fragments, Ipcache, Rules, admit, host, ipcache_entry, sender,
 };
 
-use crate::ServiceSpec;
+use crate::{ServiceSpec, TUNNEL_PORT};
 
 /// The maps that decide about a connection: those of the kernel, or their contents in tests.
 pub trait LiveMaps: Rules + Ipcache {
@@ -132,6 +134,18 @@ impl FirstPacket {
         }
     }
 
+    /// Whether no host policy applies to the packet. `peer` is the identity of the other side.
+    pub(in crate::mesh) fn is_exempt(
+        &self,
+        exemptions: &BTreeSet<Exemption>,
+        direction: Direction,
+        peer: u32,
+    ) -> bool {
+        let flow = self.flow();
+        host::always_passes(&flow, direction, peer, TUNNEL_PORT.into())
+            || host::is_exempt(&flow, direction, peer, |key| exemptions.contains(key))
+    }
+
     /// Checks the policies of a pod of this node. `peer` is the identity of the other side, `shift` the number of
     /// identity bits below the cluster ID. Returns whether only audit mode lets the packet through.
     ///
@@ -153,11 +167,22 @@ impl FirstPacket {
     ///
     /// # Errors
     /// [`Reason::NO_SERVICE_BACKEND`] for an address of a service CIDR, [`Reason::NO_TUNNEL_ENDPOINT`].
-    pub(super) fn route(&self, maps: &impl LiveMaps, is_direct: bool) -> Result<Route, Reason> {
+    pub(super) fn route(
+        &self,
+        maps: &impl LiveMaps,
+        is_direct: bool,
+        is_of_pod: bool,
+    ) -> Result<Route, Reason> {
         if maps.endpoint(&self.destination).is_some() {
             return Ok(Route::SameNode);
         }
-        let Some(entry) = ipcache_entry(maps, &self.destination) else { return Ok(Route::Outside) };
+        let Some(mut entry) = ipcache_entry(maps, &self.destination) else { return Ok(Route::Outside) };
+        if let Some(host) = maps
+            .node_address(&self.destination)
+            .filter(|host| host.has_policy != 0 && is_of_pod && !is_direct)
+        {
+            entry.node = host.node;
+        }
         match entry {
             IpcacheEntry { identity: identity::UNKNOWN, .. } => Err(Reason::NO_SERVICE_BACKEND),
             IpcacheEntry { identity: identity::HOST, .. } => Ok(Route::SameNode),

@@ -8,7 +8,7 @@ use landbridge_bpf_verdict::identity::is_cluster_only;
 use landbridge_kvstore_schema::{CLUSTER_LABEL, LabelExpression, Labels, NamespacedName};
 
 use super::{FirstPacket, LiveMaps, Obstacle, Step, StepKind};
-use crate::policy::{NAMESPACE_LABEL, is_of_namespace, port_text};
+use crate::policy::{HOST, NAMESPACE_LABEL, is_of_namespace, port_text};
 use crate::{Mesh, PolicyLookup, PolicyName};
 
 /// A rule that would allow a connection. It applies only to pods that policies restrict already, so that it isolates no
@@ -37,6 +37,30 @@ pub enum MissingPeer {
 }
 
 impl Mesh {
+    /// Checks the host policies. `None` if the node has none.
+    pub(super) fn host_step(
+        &self,
+        maps: &impl LiveMaps,
+        direction: Direction,
+        packet: &FirstPacket,
+        peer: u32,
+    ) -> Option<Step> {
+        let host = maps.endpoint(&Endpoint::HOST_KEY)?;
+        if packet.is_exempt(&self.hosts.exemptions, direction, peer) {
+            let kind = if direction == Direction::Ingress { StepKind::Ingress } else { StepKind::Egress };
+            return Some(Step::passed(
+                kind,
+                "no host policy can deny it, because the node needs it".to_owned(),
+            ));
+        }
+        Some(self.policy_step(maps, (&HOST, &host), direction, packet, peer))
+    }
+
+    /// The name of a pod, or of the node.
+    fn subject_name(&self, pod: &NamespacedName) -> String {
+        if *pod == *HOST { format!("node {}", self.local.node) } else { pod.to_string() }
+    }
+
     /// Checks the policies of a pod of this node. `peer` is the identity of the other side.
     pub(super) fn policy_step(
         &self,
@@ -63,13 +87,14 @@ impl Mesh {
         let policies = explanation.map(|explanation| explanation.policies).unwrap_or_default();
         let names = list(&policies);
         let is_from_node = direction == Direction::Ingress && peer == identity::HOST;
+        let subject = self.subject_name(pod);
         match packet.check(maps, endpoint, direction, peer, self.identity_bits()) {
             Ok(_) if is_from_node => {
-                Step::passed(kind, format!("{pod} always accepts connections of its own node"))
+                Step::passed(kind, format!("{subject} always accepts connections of its own node"))
             }
             Ok(true) => Step::passed(kind, format!("{names} deny it, but audit mode lets it through")),
             Ok(false) if policies.is_empty() => {
-                Step::passed(kind, format!("no policy restricts {} of {pod}", kind.name()))
+                Step::passed(kind, format!("no policy restricts {} of {subject}", kind.name()))
             }
             Ok(false) => Step::passed(kind, format!("allowed by {names}")),
             Err(reason) => {
@@ -122,7 +147,7 @@ impl Mesh {
         reason: Reason,
         policies: Vec<PolicyName>,
     ) -> (String, Obstacle) {
-        let own = &self.local.cluster;
+        let (own, subject) = (&self.local.cluster, self.subject_name(pod));
         let direction = if lookup.direction == Direction::Ingress { "ingress" } else { "egress" };
         let names = list(&policies);
         let obstacle = |advice: String| Obstacle { reason: Some(reason), advice, ..Obstacle::default() };
@@ -132,7 +157,7 @@ impl Mesh {
         }
         let unusable = self.policies.unusable(pod);
         if !unusable.is_empty() {
-            let text = format!("{} cannot be evaluated, and therefore blocks {pod}", list(&unusable));
+            let text = format!("{} cannot be evaluated, and therefore blocks {subject}", list(&unusable));
             let advice = format!("clusterctl status {own} lists the reason");
             return (text, Obstacle { policies: unusable, ..obstacle(advice) });
         }
@@ -150,7 +175,7 @@ impl Mesh {
             )
         } else {
             format!(
-                "no rule allows it: {names} {} {direction} of {pod}",
+                "no rule allows it: {names} {} {direction} of {subject}",
                 if policies.len() == 1 { "restricts" } else { "restrict" }
             )
         };

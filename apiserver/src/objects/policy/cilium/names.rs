@@ -24,7 +24,7 @@ pub(super) fn names(path: &FieldPath, list: &[Value], warnings: &mut Warnings) -
     for (at, selector) in list.iter().enumerate() {
         match read(&path.index(at), selector, warnings) {
             Ok(patterns) => all.extend(patterns),
-            Err(error) => warnings.push(super::with_effect(error, "this part allows nothing")),
+            Err(error) => warnings.push(super::with_effect(error, super::Effect::PartAllowsNothing)),
         }
     }
     all

@@ -18,6 +18,8 @@ use crate::{
 };
 
 const FOLDER: &str = "policies";
+/// Source and key of the label that Cilium gives to the node itself.
+const HOST_LABEL: (&str, &str) = ("reserved", "host");
 
 /// A network policy.
 ///
@@ -26,7 +28,7 @@ const FOLDER: &str = "policies";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Policy {
-    /// The pods that the policy applies to.
+    /// The pods that the policy applies to, or the [nodes](Selector::of_nodes).
     pub subject: Selector,
     #[serde(default)]
     pub ingress: Option<Vec<PolicyRule>>,
@@ -46,6 +48,9 @@ pub struct Policy {
     /// [`LocalPod::labels`]: crate::LocalPod::labels
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pod_labels: BTreeSet<String>,
+    /// Only in a policy for nodes: the ports of the apiservers, which stay open between nodes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub exempt_ports: BTreeSet<u16>,
 }
 
 /// A rule matches traffic with one of `peers` or `services`, on one of `ports`, `port_names` or `icmp_types`.
@@ -202,6 +207,32 @@ pub struct Selector {
 }
 
 impl Selector {
+    /// Returns the subject of a host policy, for the nodes whose labels these conditions select.
+    ///
+    /// It asks for the label `reserved:host`. No pod has that, so agents of earlier versions ignore the policy.
+    pub fn of_nodes(labels: Self) -> Self {
+        let key = LabelKey { source: Some(HOST_LABEL.0.to_owned()), key: HOST_LABEL.1.to_owned() };
+        let host = LabelExpression { key, operator: LabelOperator::Exists, values: Vec::new() };
+        // The labels of nodes have no source.
+        let labels = labels
+            .expressions
+            .into_iter()
+            .map(|one| LabelExpression { key: LabelKey { source: None, ..one.key }, ..one });
+        Self { expressions: [host].into_iter().chain(labels).collect() }
+    }
+
+    /// Returns the conditions on the labels of nodes, if this is the subject of a host policy.
+    pub fn on_nodes(&self) -> Option<&[LabelExpression]> {
+        let (LabelExpression { key, .. }, labels) = self.expressions.split_first()?;
+        (key.source.as_deref() == Some(HOST_LABEL.0) && key.key == HOST_LABEL.1).then_some(labels)
+    }
+
+    /// Whether this is the subject of a host policy for a node with these labels.
+    pub fn selects_node(&self, labels: &BTreeMap<String, String>) -> bool {
+        let none = Labels::default();
+        self.on_nodes().is_some_and(|all| all.iter().all(|one| one.holds_for_pod(&none, labels)))
+    }
+
     /// Whether all conditions hold for the labels.
     pub fn selects(&self, labels: &Labels) -> bool {
         self.expressions.iter().all(|expression| expression.holds(labels))

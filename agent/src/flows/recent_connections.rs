@@ -1,0 +1,86 @@
+//! Finds the different connections among the recent flows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use landbridge_agent_mesh::{AddressName, SeenConnection};
+use landbridge_bpf_maps::EventKind;
+use tokio::sync::watch;
+use tokio::task::yield_now;
+
+use super::ring::{CHUNK_LEN, Entry, FlowRing};
+use crate::flows::flow::{Flow, FlowDetails, FlowEndpoint, Verdict};
+
+/// Different connections. The reconciler checks each of them between two passes.
+const MAX_CONNECTIONS: usize = 8192;
+
+/// Connections that differ only in the port of the client.
+pub(crate) struct SimilarConnections {
+    pub(crate) client: FlowEndpoint,
+    pub(crate) server: FlowEndpoint,
+    pub(crate) client_ports: BTreeSet<u16>,
+}
+
+/// Returns the connections, the latest ones if there are too many, and the time of the oldest flow that was read.
+pub(crate) async fn recent_connections(
+    ring: &watch::Receiver<FlowRing>,
+) -> (BTreeMap<SeenConnection, SimilarConnections>, Option<SystemTime>) {
+    let (mut found, mut oldest) = (BTreeMap::new(), None);
+    let mut end = ring.borrow().end();
+    loop {
+        let chunk = ring.borrow().read(end.saturating_sub(CHUNK_LEN as u64)..end);
+        end -= chunk.entries.len() as u64;
+        for entry in chunk.entries.iter().rev() {
+            if found.len() == MAX_CONNECTIONS {
+                return (found, oldest);
+            }
+            let Entry::Flow(flow) = entry else { continue };
+            oldest = Some(flow.time);
+            let Some((seen, client, server)) = connection_of(flow) else { continue };
+            let similar = || SimilarConnections {
+                client: client.clone(),
+                server: server.clone(),
+                client_ports: BTreeSet::new(),
+            };
+            found.entry(seen).or_insert_with(similar).client_ports.insert(client.port);
+        }
+        if chunk.entries.is_empty() {
+            return (found, oldest);
+        }
+        yield_now().await;
+    }
+}
+
+/// Returns the connection with its client and server; `None` if the flow does not show it as policies see it.
+fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEndpoint)> {
+    let (source, destination) = (flow.source.as_ref()?, flow.destination.as_ref()?);
+    let (client, server, port, query) = match &flow.details {
+        FlowDetails::Dns(event) if event.answer.is_none() => {
+            (source, destination, None, Some(event.question.name.clone()))
+        }
+        FlowDetails::Packet(packet) => match (packet.kind, packet.is_reply) {
+            (EventKind::PolicyVerdict, _) | (EventKind::Trace, Some(false)) => {
+                (source, destination, packet.icmp_type, None)
+            }
+            // If the server speaks first, only its packets are traced.
+            (EventKind::Trace, Some(true)) if packet.icmp_type.is_none() => (destination, source, None, None),
+            _ => return None,
+        },
+        FlowDetails::Dns(_) | FlowDetails::Socket(_) => return None,
+    };
+    let server_name = match server.name.as_deref() {
+        Some(AddressName::Service(_)) => return None,
+        Some(AddressName::Host(name)) => Some(name.clone()),
+        _ => None,
+    };
+    let seen = SeenConnection {
+        client: (client.address, client.identity),
+        server: (server.address, server.identity),
+        protocol: flow.protocol,
+        port: port.unwrap_or(server.port),
+        server_name,
+        query,
+        was_denied: flow.verdict != Verdict::Forwarded,
+    };
+    Some((seen, client, server))
+}

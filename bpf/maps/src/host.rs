@@ -1,0 +1,49 @@
+//! What host policies need besides their rules. Those are at [`Endpoint::HOST_KEY`](crate::Endpoint::HOST_KEY).
+
+use crate::{Address, NodeNumber};
+
+/// Size of the `EXEMPTIONS` map.
+pub const EXEMPTIONS_LEN: u32 = 1 << 10;
+/// Size of the `NODE_ADDRESSES` map: room for the 5,000 nodes that Kubernetes supports, and their successors.
+pub const NODE_ADDRESSES_LEN: u32 = 1 << 14;
+
+/// A TCP and UDP port that no host policy closes. Key of the `EXEMPTIONS` map, a `BPF_MAP_TYPE_HASH`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Exemption {
+    /// The server that the node may call; `::` for any.
+    pub address: Address,
+    /// Network byte order.
+    pub port: [u8; 2],
+    /// 1 for connections between nodes, in both directions. They have no address.
+    pub between_nodes: u16,
+}
+
+impl Exemption {
+    /// Connections of the node to a server.
+    #[inline]
+    pub const fn to(address: Address, port: u16) -> Self {
+        Self { address, port: port.to_be_bytes(), between_nodes: 0 }
+    }
+
+    /// Connections of the node to a port of any server.
+    #[inline]
+    pub const fn to_any(port: u16) -> Self {
+        Self::to(Address::from_words([0; 4]), port)
+    }
+
+    #[inline]
+    pub const fn between_nodes(port: u16) -> Self {
+        Self { between_nodes: 1, ..Self::to_any(port) }
+    }
+}
+
+/// Value of the `NODE_ADDRESSES` map, a `BPF_MAP_TYPE_HASH`. Its keys are the underlay addresses of this cluster's other nodes
+/// that have a host policy, or had one.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeAddress {
+    pub node: NodeNumber,
+    /// 1 while it has a policy. Pods then call it through the tunnel, so that it learns their identity.
+    pub has_policy: u32,
+}

@@ -1,0 +1,271 @@
+//! Programs that enforce host policies. They are attached only while one selects the node: to the uplinks, the tunnel interface
+//! and the interfaces of pods.
+//!
+//! ```text
+//! from_uplink, from_overlay, from_pod ─► to_host ─► network stack ─► from_host ─► to_uplink, to_overlay, to_pod
+//! ```
+//!
+//! So they see what sockets see: services are translated already, and packets that go to pods directly never come here.
+
+use core::hint::black_box;
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_F_NO_PREALLOC, bpf_sock_tuple},
+    btf_maps::HashMap,
+    helpers::{bpf_sk_release, bpf_skc_lookup_tcp},
+    macros::{btf_map, classifier},
+    programs::TcContext,
+};
+use landbridge_bpf_maps::{
+    Direction, EXEMPTIONS_LEN, Endpoint, Exemption, IpcacheEntry, NodeNumber, PolicySet, Reason, ServiceKey,
+    identity,
+};
+use landbridge_bpf_verdict::{
+    Connections as _, ConntrackStatus, Flow, Fragments as _, Ipcache as _, Scope,
+    conntrack::{is_syn, to_nanoseconds},
+    host::{always_passes, is_exempt, takes_tunnel},
+    identity::is_allocated,
+    packet::protocol,
+};
+
+use crate::config::{is_direct, overlay_interface, overlay_port};
+use crate::packet::frame::{OrDrop, PASS, arrival_interface, finish, interface, read_packet};
+use crate::packet::policy::check_host;
+use crate::packet::routing::is_forwarded;
+use crate::packet::tunnel::tunnel_identity;
+use crate::state::tables::{Maps, endpoint, identity_of, sender_entry};
+
+const IN: Direction = Direction::Ingress;
+const OUT: Direction = Direction::Egress;
+/// The [tag](Endpoint::tag) of the node.
+const TAG: u16 = Endpoint::HOST_INTERFACE as u16;
+
+#[btf_map]
+static EXEMPTIONS: HashMap<Exemption, u8, { EXEMPTIONS_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> =
+    HashMap::new();
+
+/// Hook: packets to the network stack.
+#[classifier]
+pub fn to_host(ctx: TcContext) -> i32 {
+    enforce(&ctx, IN)
+}
+
+/// Hook: packets from the network stack.
+#[classifier]
+pub fn from_host(ctx: TcContext) -> i32 {
+    enforce(&ctx, OUT)
+}
+
+#[inline(always)]
+fn enforce(ctx: &TcContext, direction: Direction) -> i32 {
+    let Some(host) = endpoint(&black_box(Endpoint::HOST_KEY)) else { return PASS };
+    let checked = check(ctx, host, direction);
+    let rules = if direction == IN { host.ingress } else { host.egress };
+    let is_forwarded = direction == OUT && arrival_interface(ctx) != 0;
+    if rules == PolicySet::NOT_ENFORCED || host.flags & Endpoint::AUDIT != 0 || is_forwarded {
+        return PASS;
+    }
+    finish(ctx, checked.map(|()| PASS).or_drop(direction))
+}
+
+#[inline(always)]
+fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), Reason> {
+    if !is_ip(ctx) {
+        return Ok(());
+    }
+    let mut flow = Flow::default();
+    match read_packet(ctx, &mut flow) {
+        Ok(Scope::Link) => return Ok(()),
+        // Rules without ports apply to all protocols, such as VRRP.
+        Ok(Scope::Network) | Err(Reason::UNKNOWN_TRANSPORT) => {}
+        Err(reason) => return Err(reason),
+    }
+    let peer =
+        if direction == IN { sender_global(ctx.skb.skb, &flow) } else { receiver_global(ctx.skb.skb, &flow) };
+    if peer == 0 {
+        return Ok(());
+    }
+    Maps.fill_in_ports(&mut flow)?;
+    let (has_no_rules, peer) = (peer & UNRESTRICTED != 0, peer as u32);
+    let is_ingress = u32::from(direction == IN);
+    let exemption = exemption_global(&flow, is_ingress, peer);
+    if exemption == ALWAYS || is_older_reply(ctx, &flow, is_ingress) {
+        Maps.remember_ports(&flow);
+        return Ok(());
+    }
+    if has_no_rules || exemption == EXEMPT {
+        // If the table is full, replies count as those of an older connection.
+        let open = black_box(Endpoint { interface: Endpoint::HOST_INTERFACE, ..Endpoint::default() });
+        let _ = check_host(ctx, &open, direction, &mut flow, peer);
+        return Ok(());
+    }
+    check_host(ctx, host, direction, &mut flow, peer)
+}
+
+/// Whether the network stack takes a packet for IP. One of a VLAN belongs to another interface.
+#[inline(always)]
+fn is_ip(ctx: &TcContext) -> bool {
+    // SAFETY: the kernel passes a valid context.
+    let (vlan, kind) = unsafe { ((*ctx.skb.skb).vlan_tci & 0xfff, (*ctx.skb.skb).protocol) };
+    // The stack removes further tags that name no VLAN. The parser refuses such packets.
+    vlan == 0 && matches!(u16::from_be(kind as u16), 0x0800 | 0x86dd | 0x8100 | 0x88a8)
+}
+
+/// Returns the identity of the sender; 0 if the packet is not for the node.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (ctx, Some(flow)) = (&TcContext::new(skb), unsafe { flow.as_ref() }) else { return 0 };
+    // Only the kernel knows all addresses that it accepts, such as broadcast and link-local ones. For those of all networks, a
+    // lookup finds the default route, which packets do not take.
+    let is_for_all = flow.destination.ipv4().is_some_and(|[first, ..]| first == 0 || first >= 224);
+    let receiver = identity_of(&black_box(flow.destination));
+    if receiver != identity::HOST && !is_for_all && is_forwarded(ctx, flow) {
+        return 0;
+    }
+    // The program before this one has checked that the source of a tunnel or a pod is genuine.
+    let peer = if interface(ctx) == overlay_interface() {
+        tunnel_identity(ctx).unwrap_or(identity::WORLD)
+    } else {
+        match sender_entry(&flow.source) {
+            IpcacheEntry { identity: identity::HOST, .. } => identity::WORLD,
+            // Pods of other nodes have to use the tunnel.
+            IpcacheEntry { identity, node }
+                if node != NodeNumber::NONE && !is_direct() && is_allocated(identity) =>
+            {
+                identity::WORLD
+            }
+            IpcacheEntry { identity, .. } => identity,
+        }
+    };
+    peer.into()
+}
+
+/// Flag of [`receiver_global`]: the connection is tracked, but egress rules do not apply.
+const UNRESTRICTED: u64 = 1 << 32;
+
+/// Returns the identity of the receiver; 0 if no reply will come to the node.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (ctx, Some(flow)) = (&TcContext::new(skb), unsafe { flow.as_ref() }) else { return 0 };
+    // Firewall rules may masquerade the containers of other networks, such as Docker's.
+    let is_forwarded = arrival_interface(ctx) != 0;
+    if is_forwarded
+        && (ServiceKey::is_in_node_port_range(flow.source_port)
+            || sender_entry(&flow.source).identity != identity::HOST)
+    {
+        return 0;
+    }
+    // The node may always reach its own pods, because kubelet probes come from there.
+    let is_unrestricted = is_forwarded || endpoint(&black_box(flow.destination)).is_some();
+    u64::from(sender_entry(&flow.destination).identity) | if is_unrestricted { UNRESTRICTED } else { 0 }
+}
+
+// Results of `exemption_global`.
+const EXEMPT: u64 = 1;
+const ALWAYS: u64 = 2;
+
+/// See [`always_passes`] and [`is_exempt`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn exemption_global(flow: *const Flow, is_ingress: u32, peer: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let direction = if is_ingress != 0 { IN } else { OUT };
+    if always_passes(flow, direction, peer, overlay_port()) {
+        return ALWAYS;
+    }
+    // SAFETY: the value is not read.
+    is_exempt(flow, direction, peer, |key| unsafe { EXEMPTIONS.get(key) }.is_some()).into()
+}
+
+/// Whether a packet is the reply of a TCP connection that is older than the first host policy, and therefore not tracked.
+///
+/// The sockets of the node tell which side has opened it: only a server listens at its port.
+#[inline(always)]
+fn is_older_reply(ctx: &TcContext, flow: &Flow, is_ingress: u32) -> bool {
+    if flow.protocol != protocol::TCP || is_syn(flow) || is_tracked_global(flow, is_ingress) != 0 {
+        return false;
+    }
+    let is_server = has_socket_global(ctx.skb.skb, flow, is_ingress, 0) != 0;
+    if is_ingress == 0 {
+        is_server
+    } else {
+        !is_server && has_socket_global(ctx.skb.skb, flow, 1, 0xffff) != 0
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_tracked_global(flow: *const Flow, is_ingress: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let (direction, now) = (if is_ingress != 0 { IN } else { OUT }, to_nanoseconds(flow.time));
+    u64::from(
+        Maps.has_connection(&flow.connection(direction, TAG), now)
+            || Maps.has_connection(&flow.replied_connection(direction, TAG), now),
+    )
+}
+
+/// Whether the node has a TCP socket for a packet. With a `mask` of 0 for the port of the peer, only a listener fits.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn has_socket_global(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    is_ingress: u32,
+    mask: u32,
+) -> u64 {
+    const CURRENT_NAMESPACE: u64 = u64::MAX;
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let (source, destination) =
+        ((&flow.source, flow.source_port), (&flow.destination, flow.destination_port));
+    let ((peer, peer_port), (own, port)) =
+        if is_ingress != 0 { (source, destination) } else { (destination, source) };
+    let (peer_port, port) = (u16::from_ne_bytes(peer_port) & mask as u16, u16::from_ne_bytes(port));
+    // SAFETY: the tuple has only integers, and is valid for both sizes. A socket that is found has to be released.
+    unsafe {
+        let mut tuple: bpf_sock_tuple = core::mem::zeroed();
+        let both = &mut tuple.__bindgen_anon_1;
+        let size = if flow.version == 4 {
+            let ipv4 = &mut both.ipv4;
+            (ipv4.saddr, ipv4.sport, ipv4.daddr, ipv4.dport) =
+                (peer.words()[3], peer_port, own.words()[3], port);
+            size_of_val(ipv4)
+        } else {
+            let ipv6 = &mut both.ipv6;
+            (ipv6.saddr, ipv6.sport, ipv6.daddr, ipv6.dport) = (peer.words(), peer_port, own.words(), port);
+            size_of_val(ipv6)
+        };
+        let socket = bpf_skc_lookup_tcp(skb.cast(), &mut tuple, size as u32, CURRENT_NAMESPACE, 0);
+        if socket.is_null() {
+            return 0;
+        }
+        bpf_sk_release(socket.cast());
+    }
+    1
+}
+
+/// Returns the node whose tunnel a packet of a pod takes, although it is for the [underlay address](takes_tunnel) of that node.
+#[inline(always)]
+pub fn protected_node(flow: &Flow, sender: &Endpoint, status: ConntrackStatus) -> NodeNumber {
+    NodeNumber(protected_node_global(flow, sender, status.0.into()) as u32)
+}
+
+/// See [`protected_node`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn protected_node_global(flow: *const Flow, sender: *const Endpoint, status: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(flow), Some(sender)) = (unsafe { flow.as_ref() }, unsafe { sender.as_ref() }) else { return 0 };
+    // A reply keeps the address of the pod anyway.
+    let node = Maps
+        .node_address(&flow.destination)
+        .filter(|_| !ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY));
+    let node = node.filter(|node| takes_tunnel(&Maps, flow, sender.tag(), *node));
+    node.map_or(NodeNumber::NONE, |node| node.node).0.into()
+}

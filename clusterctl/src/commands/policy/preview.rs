@@ -1,0 +1,149 @@
+//! `clusterctl policy preview`: lists the recent connections that changed policies would drop or allow.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use humantime::format_duration;
+use landbridge_api::policies::policies_client::PoliciesClient;
+use landbridge_api::policies::{Change, PreviewRequest, PreviewResponse};
+use landbridge_output::{Format, Listing, Mark, escaped, print_line};
+use serde_json::json;
+
+use super::read_all;
+use crate::client::admin::Cluster;
+use crate::terminal::cells::in_cluster;
+use crate::terminal::reading::Asking;
+use crate::terminal::reading::calls::Responses;
+use crate::{PARTIAL, runtime};
+
+/// List the recent connections that changed policies would drop or allow
+///
+/// Each node runs the flows that it remembers against the policies in the files, together with the other policies of its cluster.
+/// That includes connections from and to other clusters. It changes nothing.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES, mut_arg("timeout", |timeout| timeout.default_value("30s")))]
+pub(super) struct Preview {
+    /// File or folder with new or changed policies; `-` reads standard input (repeatable)
+    #[arg(short, long = "filename", value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
+    /// Show what happens if these policies are deleted
+    #[arg(long)]
+    delete: bool,
+    /// Output format
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
+    output: Format,
+    #[command(flatten)]
+    asking: Asking,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # What if all clusters had this policy, or only cluster b?
+  clusterctl policy preview -f cart.yaml
+  clusterctl policy preview -f cart.yaml b
+
+Exit codes:
+  0  no recent connection would be dropped
+  1  failure
+  3  some would be dropped, or may be
+  5  some clusters or nodes did not respond";
+
+impl Preview {
+    pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
+        let request = PreviewRequest { files: read_all(&self.files)?, delete: self.delete };
+        let preview = async |cluster: &Cluster| {
+            PoliciesClient::new(cluster.channel.clone()).preview(request.clone()).await
+        };
+        let responses = runtime()?.block_on(self.asking.call(preview))?;
+        let changes = listing(&responses)?;
+        if self.output.is_for_people() {
+            responses.report_unreachable();
+            if !changes.is_empty() {
+                print_line(format!("{}\n", changes.render(self.output, &[])?.trim_end()))?;
+            }
+            summary(&responses).into_iter().try_for_each(print_line)?;
+        } else {
+            let rest = responses.clusters.iter().map(|(cluster, response)| {
+                json!(in_cluster(cluster, &PreviewResponse { changes: Vec::new(), ..response.clone() }))
+            });
+            print_line(changes.render(
+                self.output,
+                &[("clusters", rest.collect()), ("unreachable", json!(responses.unreachable))],
+            )?)?;
+        }
+        let all = || responses.clusters.iter().map(|(_, response)| response);
+        if all().any(|response| !response.missing_nodes.is_empty()) {
+            return Ok(ExitCode::from(PARTIAL));
+        }
+        let has_drops = all().flat_map(|response| &response.changes).any(|change| change.effect != "allowed");
+        Ok(responses.exit_code(has_drops || all().any(|response| response.is_incomplete)))
+    }
+}
+
+fn listing(responses: &Responses<PreviewResponse>) -> anyhow::Result<Listing> {
+    let mut list = Listing::new(
+        "PolicyChangeList",
+        &["NEWLY", "CLIENT", "SERVER", "PORT", "CONNECTIONS", "AT"],
+        &["POLICIES"],
+    );
+    for (cluster, response) in &responses.clusters {
+        for change in &response.changes {
+            let Change { effect, direction, client, server, port, query, policies, connections } = change;
+            let port = if query.is_empty() { port.clone() } else { format!("{port} query for {query}") };
+            let cells = [
+                effect,
+                client,
+                server,
+                &port,
+                &connections.to_string(),
+                &format!("{direction} in {cluster}"),
+                &policies.join(", "),
+            ];
+            list.push(escaped(client), &in_cluster(cluster, change), cells.map(|cell| escaped(cell)).into())?;
+        }
+    }
+    Ok(list)
+}
+
+fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
+    let (mut warnings, mut lines) = (BTreeSet::new(), Vec::new());
+    for (cluster, response) in &responses.clusters {
+        let count = |effect: &str| -> u64 {
+            response
+                .changes
+                .iter()
+                .filter(|change| change.effect == effect)
+                .map(|change| change.connections)
+                .sum()
+        };
+        let (cluster, [dropped, allowed, unknown]) =
+            (escaped(cluster), ["dropped", "allowed", "unknown"].map(count));
+        warnings.extend(response.warnings.iter().map(|warning| escaped(warning)));
+        warnings.extend(
+            response
+                .missing_nodes
+                .iter()
+                .map(|node| format!("connections are missing of {cluster}/{}", escaped(node))),
+        );
+        warnings.extend(
+            (response.omitted > 0).then(|| format!("cluster {cluster} has {} more rows", response.omitted)),
+        );
+        warnings.extend((unknown > 0).then(|| {
+            "unknown: allowed only if the server has a name in toFQDNs; nodes learn names once the client has rules.dns".to_owned()
+        }));
+        let period = format_duration(Duration::from_secs(response.period_millis.div_ceil(1000)));
+        let unknown_text = if unknown > 0 { format!(", {unknown} unknown") } else { String::new() };
+        lines.push(match response.connections {
+            0 => format!("{} cluster {cluster}: no recent connections to check", Mark::Warning),
+            all => format!(
+                "{} cluster {cluster}: {dropped} newly dropped, {allowed} newly allowed{unknown_text}, of {all} connections in the last {period} or more",
+                match (dropped + unknown, response.is_incomplete) {
+ (0, false) => Mark::Good, (0, true) => Mark::Warning, _ => Mark::Bad }
+            ),
+        });
+    }
+    warnings.into_iter().map(|warning| format!("{} {warning}", Mark::Warning)).chain(lines).collect()
+}
