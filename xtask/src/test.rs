@@ -135,9 +135,11 @@ fn extras_of(needs: &[Need]) -> Vec<Extra> {
 
 fn prepare(needs: &[Need]) -> anyhow::Result<()> {
     setup::install_or_warn(&extras_of(needs));
-    // nextest would build the programs, too. But the image and the package need them before.
+    // nextest would build the programs, too. But the image and the package need them before. `--tests`
+    // alone builds only the programs of crates that have integration tests.
     let mut build = cargo::cargo();
-    let status = build.args(["build", "--workspace", "--tests"]).status().context("cannot run cargo")?;
+    build.args(["build", "--workspace", "--bins", "--tests"]);
+    let status = build.status().context("cannot run cargo")?;
     anyhow::ensure!(status.success(), "`{}` failed", process::describe(&build));
     if needs.contains(&Need::Image) {
         images::write_debug()?;
