@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use landbridge_agent_mesh::{LocalNode, NodeRef};
+use landbridge_agent_mesh::{LocalNode, NodeRef, wireguard_mtu};
 use landbridge_bpf_loader::maps::{Address, MAX_UPLINKS, NodeConfig, Uplink};
 use landbridge_bpf_loader::{ConnectedSockets, Datapath, DatapathOptions, Kernel};
 use landbridge_daemon::metrics::Registry;
@@ -31,6 +31,7 @@ use crate::datapath::reconciler::{self, Inputs, Outputs, Reconciler};
 use crate::datapath::state_dir::StateDir;
 use crate::datapath::view::{NodeView, SyncStatus};
 use crate::datapath::writer::NetworkChanged;
+use crate::encryption::{self, DeviceSettings, Encryptor};
 use crate::flows::flow::FlowResolver;
 use crate::flows::monitor::Monitor;
 use crate::flows::recorder::FlowRecorder;
@@ -38,7 +39,7 @@ use crate::flows::ring::FlowRing;
 use crate::health::{HealthProber, Targets};
 use crate::host::firewall::log_dropping_chains;
 use crate::host::local_ports::warn_about_conflicts;
-use crate::host::netlink::{AddressChanges, Netlink};
+use crate::host::netlink::{Netlink, Notifications};
 use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, OVERLAY_PORT, Uplinks};
 use crate::host::pod_cidr::PodCidr;
 use crate::preflight;
@@ -80,6 +81,7 @@ pub struct Agent {
     sockets: SocketTerminator,
     drained_sockets: DrainedSockets,
     outliers: OutlierDetector,
+    encryptor: Encryptor,
     handover: Option<HandoverServer>,
     slow_start_file: SlowStartFile,
     node_api: (NodeService, NodeSocket),
@@ -201,6 +203,19 @@ impl Agent {
             probed,
         )
         .context("cannot open a raw socket for probes")?;
+        let ((encryption_plans, plans), (new_wireguard, wireguard)) =
+            (watch::channel(None), mpsc::channel(1));
+        let (encryptor, encryption) = Encryptor::new(
+            this_node.clone(),
+            (&config.state_dir, *config.encryption.key_lifetime),
+            DeviceSettings {
+                mode: config.encryption.wireguard,
+                folder: config.socket.with_file_name("wireguard"),
+                mtu: wireguard_mtu(network.link_mtu()),
+                has_ipv6: cidr.has_ipv6() || uplinks.iter().any(|uplink| uplink.addresses[1].is_some()),
+            },
+            encryption::Inputs { plans, health: health.clone(), reconciler: new_wireguard },
+        )?;
         let mut registry = landbridge_daemon::metrics::registry("agent", env!("CARGO_PKG_VERSION"));
 
         let subnets = uplinks.subnets(&netlink.host_addresses().await?);
@@ -223,8 +238,9 @@ impl Agent {
             fault_requests,
             queries,
             health: health.clone(),
-            address_changes: AddressChanges::watch()?,
+            address_changes: Notifications::of_addresses()?,
             announced: addresses,
+            wireguard,
         };
         let outputs = Outputs {
             status,
@@ -232,6 +248,7 @@ impl Agent {
             health_checks,
             announced,
             slow_starts,
+            encryption: encryption_plans,
             socket_checks,
             pass_duration: register_pass_duration(&mut registry),
         };
@@ -255,6 +272,7 @@ impl Agent {
             faults,
             subnets,
             drained_connections,
+            encryption,
             audited,
             audits_only_host: !config.policy_audit_mode,
             maps: MapPressure::new(usage, config.map_sizes)?,
@@ -272,6 +290,7 @@ impl Agent {
             sockets,
             drained_sockets,
             outliers,
+            encryptor,
             handover,
             slow_start_file,
             prober,
@@ -327,6 +346,7 @@ impl Agent {
         tasks.spawn_cancellable("socket termination", async move { self.sockets.run().await });
         tasks.spawn_cancellable("drained backends", async move { self.drained_sockets.run().await });
         tasks.spawn_cancellable("outlier detection", async move { self.outliers.run().await });
+        tasks.spawn_cancellable("encryption", self.encryptor.run(self.client.clone()));
         if let Some(handover) = self.handover {
             tasks.spawn_cancellable("handover to the proxy", async move { Ok(handover.run().await?) });
         }

@@ -79,11 +79,12 @@ impl CleanupArgs {
         for endpoint in state.endpoints()? {
             netlink.remove_link(&endpoint.host_interface).await?;
         }
-        for (destination, route) in routes::read(&netlink).await? {
-            routes::apply(&netlink, RouteChange::Remove(destination, route)).await?;
+        for (destination, route) in routes::read(&netlink, routes::MAIN_TABLE).await? {
+            routes::apply(&netlink, routes::MAIN_TABLE, RouteChange::Remove(destination, route)).await?;
         }
         address_announcer::clean_up(&netlink).await?;
         netlink.remove_link(OVERLAY_INTERFACE).await?;
+        crate::encryption::clean_up(&netlink).await?;
         // The proxy ends without it.
         netlink.remove_link(PROXY_INTERFACE).await?;
         block_in_place(|| Datapath::remove(bpf_dir))?;

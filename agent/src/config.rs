@@ -18,6 +18,7 @@ use landbridge_kvstore_schema::{
 use landbridge_proxy::control::{DnsDenial, Folder};
 
 use crate::cni::installation::CniDirs;
+use crate::encryption::WireGuardMode;
 use crate::host::node_network::Routing;
 use crate::server::{HubbleConfig, ServerConfig};
 use crate::store::certificate::CertificateSource;
@@ -197,6 +198,8 @@ pub struct Args {
         help_heading = "Network"
     )]
     dns_denial: DnsDenial,
+    #[command(flatten)]
+    encryption: EncryptionArgs,
 
     /// How BPF programs attach to network interfaces
     #[arg(
@@ -303,6 +306,29 @@ pub(crate) struct HostPolicyArgs {
         help_heading = "Network"
     )]
     exempt: Vec<String>,
+}
+
+/// Settings for WireGuard. Whether traffic is encrypted is a setting of the cluster and of its connections.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct EncryptionArgs {
+    /// What runs WireGuard, if traffic is encrypted
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_WIREGUARD",
+        value_name = "MODE",
+        default_value = "auto",
+        help_heading = "Network"
+    )]
+    pub(crate) wireguard: WireGuardMode,
+    /// Replace the WireGuard key of the node after this time; 0s for never
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_KEY_LIFETIME",
+        value_name = "DURATION",
+        default_value = "30d",
+        help_heading = "Network"
+    )]
+    pub(crate) key_lifetime: humantime::Duration,
 }
 
 /// Splits `HOST:PORT`, which may be part of a URL.
@@ -481,6 +507,7 @@ pub struct Config {
     pub policy_audit_mode: bool,
     pub(crate) host_policies: HostPolicyArgs,
     pub dns_denial: DnsDenial,
+    pub(crate) encryption: EncryptionArgs,
     /// Limit of the events that each CPU reports.
     pub events_per_second: NonZeroU32,
     pub server: ServerConfig,
@@ -573,6 +600,7 @@ impl TryFrom<Args> for Config {
             policy_audit_mode: args.policy_audit_mode,
             host_policies: args.host_policies,
             dns_denial: args.dns_denial,
+            encryption: args.encryption,
             events_per_second: args.hubble.events_per_second,
             server: args.hubble.config(),
             map_sizes,

@@ -38,6 +38,8 @@ pub(crate) struct TargetAddresses {
     pub(crate) health: IpAddr,
     /// Where notices for the node go.
     pub(crate) router: IpAddr,
+    /// Set if its path forwards smaller packets than pods may send.
+    pub(crate) packet_len: Option<u16>,
 }
 
 /// Results of the probes.
@@ -153,7 +155,7 @@ impl HealthProber {
         let probed = self.probed.get_or_insert_default();
         let changes = changes(probed, &self.targets.borrow_and_update());
         // A node may get the addresses of another one.
-        for TargetAddresses { health, router } in changes.keys().filter_map(|node| probed.remove(node)) {
+        for TargetAddresses { health, router, .. } in changes.keys().filter_map(|node| probed.remove(node)) {
             self.nodes.remove(&health);
             self.nodes.remove(&router);
         }
@@ -161,9 +163,12 @@ impl HealthProber {
             self.nodes.extend([addresses.health, addresses.router].map(|address| (address, node.clone())));
             probed.insert(node.clone(), addresses);
         }
-        let changes =
-            changes.into_iter().map(|(node, addresses)| (node, addresses.map(|addresses| addresses.health)));
-        self.prober.change_targets(Instant::now(), changes.collect());
+        let addresses =
+            changes.iter().map(|(node, target)| (node.clone(), target.map(|target| target.health)));
+        self.prober.change_targets(Instant::now(), addresses.collect());
+        for (node, target) in &changes {
+            self.prober.set_packet_len(node, target.and_then(|target| target.packet_len));
+        }
     }
 
     fn send_due(&mut self, now: Instant) {

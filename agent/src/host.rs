@@ -11,3 +11,4 @@ pub(crate) mod pod_cidr;
 pub(crate) mod proxy_namespace;
 pub(crate) mod routes;
 pub(crate) mod sysctl;
+pub(crate) mod tun;

@@ -8,6 +8,7 @@
 //!  store ─┐        ▼ └──────────── flows ◄── events of the BPF programs
 //!         ├──► datapath ─► BPF maps, routes
 //!  health ┘        ├─────► services ─► load balancers, sockets of pods
+//!                  ├─────► encryption ─► WireGuard
 //!                  └─────► status ───► store, metrics
 //! ```
 //!
@@ -26,6 +27,7 @@ pub mod config;
 pub mod server;
 
 pub mod cni;
+mod encryption;
 pub mod flows;
 mod services;
 mod status;

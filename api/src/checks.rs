@@ -176,6 +176,16 @@ names. Either way they learn no addresses for toFQDNs. Open connections go on.
 
 The agent tries to start the program beside its own every five seconds. Its log says why that fails."
 
+    ENCRYPTION "M0314" Nodes "encryption works between all nodes that need it"
+    "Nodes without a WireGuard session exchange no packets of pods. They never fall back to plain text.
+
+Allow UDP port 51871 between the nodes. One of two nodes has to be reachable from the other: at its InternalIP, its
+ExternalIP, or the address in its annotation landbridge.io/public-address. Both clusters need the same mode, which
+`clusterctl peers` shows.
+
+A node changes its key only when all nodes that it reaches have learned the next one. For that, their agents have to run, and
+their cluster has to read the store of this one."
+
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Changes in the other cluster do not arrive. Traffic to it continues as long as its nodes respond.
 

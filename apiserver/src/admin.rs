@@ -21,6 +21,7 @@ mod access;
 mod agent_calls;
 mod backends;
 mod connect;
+mod encryption;
 mod error;
 mod faults;
 mod invites;

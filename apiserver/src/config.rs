@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use landbridge_kvstore_schema::{
-    AddressRange, ClusterId, ClusterName, IpPrefix, Keyspace, MaxClusters, Origin,
+    AddressRange, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters, Origin,
 };
 
 use crate::identities::LabelFilter;
@@ -28,6 +28,7 @@ const JOIN_PORT: u16 = 2391;
 /// connected clusters into it, and serves the admin API.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = SERVE_EXAMPLE)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct ServeArgs {
     /// Name of the cluster, unique among connected clusters
     #[arg(long, env = "LANDBRIDGE_APISERVER_CLUSTER", value_name = "NAME", help_heading = "Cluster")]
@@ -138,6 +139,18 @@ pub struct ServeArgs {
         help_heading = "Network"
     )]
     pub external_ip_cidr: Vec<IpPrefix>,
+    /// Whether the nodes of this cluster encrypt the traffic of pods among each other, with WireGuard
+    ///
+    /// Between clusters, `clusterctl connect` decides.
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_ENCRYPTION",
+        action = clap::ArgAction::Set,
+        default_value_t = false,
+        value_name = "BOOL",
+        help_heading = "Network"
+    )]
+    pub encryption: bool,
 
     /// Addresses for services of type LoadBalancer, in a network of the nodes, which announce them by ARP and NDP
     /// (repeatable, or separated by commas)
@@ -186,6 +199,17 @@ pub struct ServeArgs {
         help_heading = "Store"
     )]
     pub advertise: Vec<String>,
+    /// URL where other clusters reach the store through NAT, such as a forwarded port (repeatable, or separated by commas)
+    ///
+    /// They get it instead of --advertise, and of the addresses of the store's Service on Kubernetes.
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_PUBLIC_URL",
+        value_name = "URL",
+        value_delimiter = ',',
+        help_heading = "Store"
+    )]
+    pub public_url: Vec<String>,
     /// All replicas of the apiserver with their URLs for Raft, such as a1=https://10.0.0.1:2380 (repeatable, or
     /// separated by commas)
     ///
@@ -387,6 +411,10 @@ pub struct Config {
     pub cidrs: ClusterCidrs,
     pub identity_labels: LabelFilter,
     pub external_ips: ExternalIps,
+    /// Where other clusters reach the store, if not where agents do.
+    pub public_urls: Vec<String>,
+    /// Within the cluster.
+    pub encryption: EncryptionMode,
 }
 
 impl Config {
@@ -409,6 +437,7 @@ impl Config {
             cidrs: self.cidrs.clone(),
             identity_labels: self.identity_labels.clone(),
             external_ips: self.external_ips.clone(),
+            encryption: self.encryption,
             ports: self.ports(),
         }
     }
@@ -444,8 +473,9 @@ impl TryFrom<ServeArgs> for Config {
         let advertise =
             if args.advertise.is_empty() { default.into_iter().collect() } else { args.advertise };
         ensure!(!advertise.is_empty(), "--advertise: missing URL, use https://<host>:<port>");
-        for url in &advertise {
-            ensure!(url_host(url).is_some(), "--advertise: invalid URL {url:?}, use https://<host>:<port>");
+        let urls = advertise.iter().map(|url| ("--advertise", url));
+        for (flag, url) in urls.chain(args.public_url.iter().map(|url| ("--public-url", url))) {
+            ensure!(url_host(url).is_some(), "{flag}: invalid URL {url:?}, use https://<host>:<port>");
         }
         let source = match args.manifests {
             Some(dir) => {
@@ -469,6 +499,7 @@ impl TryFrom<ServeArgs> for Config {
             source,
             listen: args.listen,
             advertise,
+            public_urls: args.public_url,
             replicas,
             force_new_cluster: args.force_new_cluster,
             certificate_listen: args.certificate_listen,
@@ -482,6 +513,7 @@ impl TryFrom<ServeArgs> for Config {
             cidrs,
             identity_labels: LabelFilter::new(args.identity_labels.iter().map(String::as_str))
                 .context("--identity-labels")?,
+            encryption: if args.encryption { EncryptionMode::On } else { EncryptionMode::Off },
             external_ips: ExternalIps {
                 is_enabled: args.external_ips,
                 cidrs: args.external_ip_cidr,
@@ -568,6 +600,8 @@ mod tests {
             service_cidr: vec!["10.96.0.0/16".parse().unwrap()],
             identity_labels: vec!["app".to_owned()],
             external_ips: true,
+            encryption: false,
+            public_url: Vec::new(),
             external_ip_cidr: Vec::new(),
             load_balancer_pool: vec![],
             load_balancer_default: true,

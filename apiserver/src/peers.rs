@@ -325,6 +325,7 @@ impl PeerWatchers {
             origin: Origin { keyspace: Keyspace::state(name.clone()), cluster_id: self.cluster_id(peer)? },
             pod_cidrs: peer.pod_cidrs.clone(),
             node_cidrs: peer.node_cidrs.clone(),
+            encryption: peer.encryption,
             clusters: Arc::clone(&self.clusters),
             node_owners: Arc::clone(&self.node_owners),
         })

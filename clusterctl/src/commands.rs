@@ -22,6 +22,7 @@ pub(crate) mod policy;
 pub(crate) mod prune;
 pub(crate) mod replace_ca;
 pub(crate) mod report;
+pub(crate) mod rotate_keys;
 pub(crate) mod services;
 pub(crate) mod status;
 pub(crate) mod top;

@@ -19,8 +19,8 @@ use landbridge_output::{OutputArgs, print_error};
 
 use crate::commands::{
     bpf, certs, check, connect, connectivity, demo, disconnect, drain, drill, events, forward, install,
-    invite, man_pages, node_cidrs, nodes, observe, peers, policy, prune, replace_ca, report, services,
-    status, top, ui, why,
+    invite, man_pages, node_cidrs, nodes, observe, peers, policy, prune, replace_ca, report, rotate_keys,
+    services, status, top, ui, why,
 };
 use crate::terminal::completion;
 
@@ -92,6 +92,7 @@ enum Command {
     Forward(forward::Forward),
     Prune(prune::Prune),
     ReplaceCa(replace_ca::ReplaceCa),
+    RotateKeys(rotate_keys::RotateKeys),
     Install(install::Install),
     Upgrade(install::Upgrade),
     Uninstall(install::Uninstall),
@@ -179,6 +180,7 @@ impl Args {
             Command::NodeCidrs(node_cidrs) => node_cidrs.run(),
             Command::Prune(prune) => prune.run(),
             Command::ReplaceCa(replace_ca) => replace_ca.run(),
+            Command::RotateKeys(rotate) => rotate.run().map(|()| ExitCode::SUCCESS),
             Command::Install(install) => install.run().map(|()| ExitCode::SUCCESS),
             Command::Upgrade(upgrade) => upgrade.run().map(|()| ExitCode::SUCCESS),
             Command::Uninstall(uninstall) => uninstall.run().map(|()| ExitCode::SUCCESS),

@@ -17,6 +17,7 @@ pub mod mutual_tls;
 mod readiness;
 mod shutdown;
 mod status_server;
+mod successor;
 mod tasks;
 
 pub use connection::Connection;
@@ -26,4 +27,5 @@ pub use log::LogArgs;
 pub use readiness::{Readiness, ReadinessCheck};
 pub use shutdown::shutdown_signal;
 pub use status_server::StatusServer;
+pub use successor::take_over_socket;
 pub use tasks::Tasks;

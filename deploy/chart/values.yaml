@@ -16,6 +16,8 @@ clustermesh:
       type: ClusterIP
       # Of the Service, for example to ask a cloud for an internal load balancer
       annotations: {}
+    # Where other clusters reach the store through NAT, such as `https://203.0.113.7:2479`. It replaces the addresses above
+    publicURLs: []
 
 ipam:
   operator:
@@ -75,8 +77,18 @@ policyAuditMode: false
 hostFirewall:
   # The same only for the policies of nodes (`nodeSelector`)
   auditMode: false
+encryption:
+  # Encrypt the traffic of pods between the nodes of this cluster. Between clusters, `clusterctl connect` decides
+  enabled: false
+  # Only wireguard
+  type: wireguard
+  # Each node replaces its key after this time; 0s for never
+  keyLifetime: 30d
+  # Requests and limits of the container that runs WireGuard on nodes whose kernel has none
+  userSpaceResources: {requests: {cpu: 10m, memory: 8Mi}}
 proxy:
-  # Run the proxy for DNS rules in pods of its own. Otherwise each agent starts one when needed, which ends with the agent's pod
+  # Run the proxy for DNS rules, and WireGuard in user space, in pods of its own. Otherwise each agent starts them when
+  # needed, and they end with the agent's pod
   enabled: true
   # Requests and limits of each proxy
   resources: {requests: {cpu: 10m, memory: 16Mi}}

@@ -79,14 +79,17 @@ spec:
                     maximum: 511.0
                     minimum: 1.0
                     type: integer
+                  encryption:
+                    description: "Whether the traffic with the peer's nodes is encrypted: `on`, or `prepared` during a switch. Missing if it is not."
+                    nullable: true
+                    type: string
                   endpoints:
                     description: URLs of the peer's store.
                     items:
                       type: string
                     type: array
                   flowRelays:
-                    description: >-
-                      URLs of the peer's flow relay. Missing if this cluster may not read its flows.
+                    description: URLs of the peer's flow relay. Missing if this cluster may not read its flows.
                     items:
                       type: string
                     type: array
@@ -94,7 +97,7 @@ spec:
                     default: []
                     description: Addresses of the peer's nodes when it was connected.
                     items:
-                      pattern: '^[0-9a-fA-F.:]+$'
+                      pattern: ^[0-9a-fA-F.:]+$
                       type: string
                     type: array
                   nodeCIDRs:

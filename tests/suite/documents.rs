@@ -23,6 +23,7 @@ fn generated_documents_are_current() {
     let generated = [
         ("reference/clusterctl.md", reference::commands(&programs.clusterctl(), &[])),
         ("reference/proxy.md", reference::commands(&programs.folder().join("landbridge-proxy"), &[])),
+        ("reference/wireguard.md", reference::commands(&programs.folder().join("landbridge-wireguard"), &[])),
         ("reference/agent.md", reference::commands(&programs.agent(), &["monitor", "cleanup"])),
         ("reference/apiserver.md", reference::commands(&programs.apiserver(), &[])),
         ("reference/kvstore.md", reference::flags(&programs.kvstore())),

@@ -73,6 +73,23 @@ fn host_policies_work_on_6_1() {
     assert_passes("6.1", "host_policies::a_host_policy_protects_a_node_and_cannot_cut_it_off");
 }
 
+/// Both kernels have WireGuard. `modprobe` fails the test otherwise.
+fn assert_encrypts(series: &'static str) {
+    let script = r#"/usr/sbin/modprobe wireguard && "$0" --list | grep ^encryption::the_kernel_ >/dev/null &&
+        "$0" --nocapture encryption::the_kernel_"#;
+    assert_succeeds(series, script, &env::current_exe().unwrap());
+}
+
+#[test]
+fn encryption_works_on_6_1() {
+    assert_encrypts("6.1");
+}
+
+#[test]
+fn encryption_works_on_6_12() {
+    assert_encrypts("6.12");
+}
+
 /// Machines on which users of other eBPF programs have got misleading errors.
 #[test]
 fn the_check_names_what_a_node_lacks_on_6_1() {

@@ -7,6 +7,7 @@ mod crash;
 mod datapath;
 mod dns_policies;
 mod documents;
+mod encryption;
 mod etcd;
 mod external_traffic;
 mod failover;

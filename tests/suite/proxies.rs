@@ -11,10 +11,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::process::Command;
 use std::{fs, thread};
 
-use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{
     Deployment, Host, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs,
     by_size, wait_until,
+};
+use landbridge_lab::{
+    Flags,
+    requirement::{Requirement, met},
 };
 use serde_json::{Value, json};
 
@@ -96,7 +99,14 @@ impl Cluster {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("cluster.yaml"), manifest.join("\n---\n")).unwrap();
         let programs = Programs::beside_this().unwrap();
-        let deployment = Deployment::start_with(&lab, "a", &programs, folder.path(), agent_flags).unwrap();
+        let deployment = Deployment::start_with(
+            &lab,
+            "a",
+            &programs,
+            folder.path(),
+            Flags { agents: agent_flags, apiservers: &[] },
+        )
+        .unwrap();
         let pods =
             [0, 1, 2].map(|index| &deployment.pods()[index]).map(|pod| (pod.host().clone(), pod.address()));
         Self::new(lab, Proxy::Landbridge(Box::new(deployment)), ["a1", "a2", "wan"], &pods)

@@ -23,7 +23,7 @@ pub(crate) fn with_cargo_environment(program: &Path) -> Command {
 }
 
 /// The programs of a cluster, the command line, and the demo.
-pub(crate) const PROGRAMS: [&str; 7] = [
+pub(crate) const PROGRAMS: [&str; 8] = [
     "clusterctl",
     "landbridge-agent",
     "landbridge-apiserver",
@@ -31,6 +31,7 @@ pub(crate) const PROGRAMS: [&str; 7] = [
     "landbridge-demo",
     "landbridge-kvstore",
     "landbridge-proxy",
+    "landbridge-wireguard",
 ];
 
 /// Builds programs for this machine, in the build that tests use.

@@ -45,7 +45,7 @@ const BEFORE_REMOVAL: &str = "\
 #!/bin/sh
 set -e
 if [ \"$1\" = remove ] && [ -d /run/systemd/system ]; then
-  systemctl disable --now landbridge-agent landbridge-proxy landbridge-apiserver landbridge-kvstore
+  systemctl disable --now landbridge-agent landbridge-proxy landbridge-wireguard landbridge-apiserver landbridge-kvstore
 fi
 ";
 

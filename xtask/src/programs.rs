@@ -12,11 +12,12 @@ use anyhow::{Context, bail, ensure};
 use crate::{cargo, process, workspace};
 
 /// The programs of a node and of the control plane, with their crates.
-pub(crate) const OF_CLUSTERS: [(&str, &str); 4] = [
+pub(crate) const OF_CLUSTERS: [(&str, &str); 5] = [
     ("landbridge-agent", "landbridge-agent"),
     ("landbridge-agent", "landbridge-cni"),
     ("landbridge-apiserver", "landbridge-apiserver"),
     ("landbridge-proxy", "landbridge-proxy"),
+    ("landbridge-wireguard", "landbridge-wireguard"),
 ];
 /// The programs for people, and the store alone.
 pub(crate) const TOOLS: [(&str, &str); 2] =

@@ -201,6 +201,12 @@ impl Prober {
         self.assign_roles(now);
     }
 
+    /// Sets the size of the largest packet that the path to a target should forward. `None` for [`HealthOptions::packet_len`].
+    pub fn set_packet_len(&mut self, node: &NodeRef, len: Option<u16>) {
+        let len = len.unwrap_or(u16::MAX).min(self.options.packet_len);
+        self.targets.update(node, |target| target.set_packet_len(len));
+    }
+
     /// Returns the probes to send now. Also marks targets as unreachable whose timeout is over.
     pub fn due(&mut self, now: Instant) -> Vec<Probe> {
         let options = self.options;

@@ -30,6 +30,8 @@ mod announcement;
 
 mod services;
 
+mod encryption;
+
 mod health;
 mod policy;
 
@@ -44,6 +46,10 @@ mod address_ranges;
 mod names;
 
 pub use announcement::address_claims::{AddressClaims, ClaimAction, MacAddress};
+pub use encryption::{
+    DevicePeer, EncryptedNode, Encryption, EncryptionPlan, KEEPALIVE_SECONDS, PeerChange, Peers, Rotation,
+    RotationStep, wireguard_mtu,
+};
 pub use health::{HealthOptions, NodePath, Notice, PathMtus, PathQuality, Probe, Prober, Reachability};
 pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};

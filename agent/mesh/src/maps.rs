@@ -1,8 +1,8 @@
 //! The contents of a node's BPF maps, and the order of writes from one state to another.
 //!
 //! ```text
-//! upserts    nodes ─► cidrs, routers ─► ipcache ─► policy, ip_blocks ─► endpoints ─► sources ─► services
-//! deletions  services ─► sources ─► endpoints ─► policy, ip_blocks ─► ipcache ─► cidrs, routers ─► nodes
+//! upserts    encrypted ─► nodes ─► cidrs, routers ─► ipcache ─► policy, ip_blocks ─► endpoints ─► sources ─► services
+//! deletions  services ─► sources ─► endpoints ─► policy, ip_blocks ─► ipcache ─► cidrs, routers ─► nodes ─► encrypted
 //! ```
 //!
 //! - The target of an entry is written before the entry, and deleted after it.
@@ -39,6 +39,8 @@ pub struct MapContents {
     pub routers: BTreeMap<Address, Address>,
     /// Other nodes, without free entries of the array.
     pub nodes: BTreeMap<NodeNumber, NodeEntry>,
+    /// Underlay addresses with the number of their node, and pod CIDRs with 0. They get no plain packets.
+    pub encrypted: BTreeMap<CidrKey, u32>,
     /// Ports that no host policy closes.
     pub exemptions: BTreeSet<Exemption>,
     /// Addresses of other nodes with a host policy.
@@ -84,6 +86,8 @@ impl ServiceSpec {
 pub enum MapWrite {
     SetNode(NodeNumber, NodeEntry),
     ClearNode(NodeNumber),
+    UpsertEncrypted(CidrKey, u32),
+    DeleteEncrypted(CidrKey),
     UpsertCidr(CidrKey, IpcacheEntry),
     DeleteCidr(CidrKey),
     UpsertIpBlock(BlockKey, BlockEntry),
@@ -115,7 +119,9 @@ impl MapContents {
     /// they would allow packets that no policy allows.
     #[must_use]
     pub fn writes(&self, actual: &Self, deletions: bool) -> Vec<MapWrite> {
-        let mut writes = Vec::new();
+        let encrypted = changed(&self.encrypted, &actual.encrypted);
+        let mut writes: Vec<_> =
+            encrypted.map(|(key, node)| MapWrite::UpsertEncrypted(*key, *node)).collect();
         writes
             .extend(changed(&self.nodes, &actual.nodes).map(|(key, value)| MapWrite::SetNode(*key, *value)));
         writes.extend(
@@ -175,6 +181,8 @@ impl MapContents {
             writes.extend(stale(&self.cidrs, &actual.cidrs).map(|key| MapWrite::DeleteCidr(*key)));
             writes.extend(stale(&self.routers, &actual.routers).map(|key| MapWrite::DeleteRouter(*key)));
             writes.extend(stale(&self.nodes, &actual.nodes).map(|key| MapWrite::ClearNode(*key)));
+            writes
+                .extend(stale(&self.encrypted, &actual.encrypted).map(|key| MapWrite::DeleteEncrypted(*key)));
         }
         writes
     }
@@ -227,6 +235,8 @@ impl MapContents {
         match write {
             MapWrite::SetNode(key, value) => drop(self.nodes.insert(*key, *value)),
             MapWrite::ClearNode(key) => drop(self.nodes.remove(key)),
+            MapWrite::UpsertEncrypted(key, value) => drop(self.encrypted.insert(*key, *value)),
+            MapWrite::DeleteEncrypted(key) => drop(self.encrypted.remove(key)),
             MapWrite::UpsertCidr(key, value) => drop(self.cidrs.insert(*key, *value)),
             MapWrite::DeleteCidr(key) => drop(self.cidrs.remove(key)),
             MapWrite::UpsertIpBlock(key, value) => drop(self.ip_blocks.insert(*key, *value)),

@@ -4,6 +4,7 @@ mod address_names;
 mod apply;
 mod block_users;
 mod changes;
+mod encryption;
 mod faults;
 mod hosts;
 mod pass;
@@ -33,8 +34,8 @@ use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
 use crate::{
-    ApplyError, CalledService, DrainedBackend, MacAddress, MapContents, MapLimits, PathMtus, PathQuality,
-    Problem, ProxyRules, Reachability,
+    ApplyError, CalledService, DrainedBackend, Encryption, MacAddress, MapContents, MapLimits, PathMtus,
+    PathQuality, Problem, ProxyRules, Reachability,
 };
 
 pub use address_names::AddressName;
@@ -76,6 +77,7 @@ pub struct Mesh {
     services: BTreeMap<NamespacedName, LocalService>,
     policies: Policies,
     hosts: Hosts,
+    encryption: Encryption,
     /// As of the last pass.
     proxy_rules: Arc<ProxyRules>,
     /// CIDRs of this cluster's services.
@@ -130,6 +132,7 @@ impl Mesh {
         Self {
             own: Records::new(Keyspace::state(local.cluster.clone()), Some(local.id)),
             private_keys: PrivateKeys::default(),
+            encryption: Encryption::new(local.cluster.clone(), &actual.encrypted),
             local,
             limits: MapLimits::NONE,
             complete: false,
@@ -303,6 +306,9 @@ impl Mesh {
         if self.traffic.set_time(now) {
             self.note_traffic();
         }
+        if self.encryption.next_expiry().is_some_and(|expiry| expiry <= now) {
+            self.recompute();
+        }
         if let Some(changes) = &mut self.changes {
             changes.services.extend(self.slow_start.due(now, was_set_back).cloned());
         }
@@ -310,7 +316,10 @@ impl Mesh {
 
     /// When a share of traffic changes next, in milliseconds since 1970.
     pub fn next_traffic_change(&self) -> Option<i64> {
-        self.traffic.next_change().into_iter().chain(self.slow_start.next_change()).min()
+        [self.traffic.next_change(), self.slow_start.next_change(), self.encryption.next_expiry()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Global services whose preferred clusters do not get all new connections from this node.

@@ -3,6 +3,7 @@
 mod address_names;
 mod announced_addresses;
 mod changes;
+mod encryption;
 mod failover;
 mod faults;
 mod fixture;

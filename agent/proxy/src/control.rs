@@ -2,11 +2,10 @@
 //!
 //! A request is one byte on a new connection. Both sides may be of different versions.
 
-use std::fs;
 use std::io::{self, IoSlice, IoSliceMut, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -100,22 +99,6 @@ impl Folder {
 
     pub fn proxy_socket(&self) -> PathBuf {
         self.0.join("proxy.sock")
-    }
-
-    /// Listens at a socket of this folder, in place of whoever did. There is no moment without one.
-    ///
-    /// # Errors
-    /// If the folder is not writable.
-    pub fn listen(&self, socket: &Path) -> io::Result<tokio::net::UnixListener> {
-        fs::create_dir_all(&self.0)?;
-        fs::set_permissions(&self.0, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
-        let unfinished = socket.with_extension("new");
-        // It exists only after a crash.
-        let _ = fs::remove_file(&unfinished);
-        let listener = UnixListener::bind(&unfinished)?;
-        listener.set_nonblocking(true)?;
-        fs::rename(unfinished, socket)?;
-        tokio::net::UnixListener::from_std(listener)
     }
 
     /// Asks the proxy. The caller limits the time.

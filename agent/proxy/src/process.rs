@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use clap::Parser;
 use landbridge_bpf_loader::ProxyMaps;
-use landbridge_daemon::{LogArgs, chain, shutdown_signal};
+use landbridge_daemon::{LogArgs, chain, shutdown_signal, take_over_socket};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, LinkNameSpaceType, move_into_link_name_space, set_capabilities,
@@ -146,7 +146,7 @@ impl Proxy {
         self.check()?;
         let path = self.folder.proxy_socket();
         let control =
-            self.folder.listen(&path).with_context(|| format!("cannot listen at {}", path.display()))?;
+            take_over_socket(&path).with_context(|| format!("cannot listen at {}", path.display()))?;
         let inode = || fs::metadata(&path).ok().map(|socket| socket.ino());
         let own = inode();
         info!("proxy started");

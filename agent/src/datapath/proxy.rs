@@ -96,8 +96,8 @@ impl ProxyKeeper {
         let [first, second] = maps.fds().map(|fd| fd.try_clone_to_owned());
         let handover = Handover { sender: own, namespace, maps: [first?, second?], listeners };
         let path = folder.agent_socket();
-        let listener =
-            folder.listen(&path).with_context(|| format!("cannot listen at {}", path.display()))?;
+        let listener = landbridge_daemon::take_over_socket(&path)
+            .with_context(|| format!("cannot listen at {}", path.display()))?;
         let (children, next_check) = (Vec::new(), Instant::now());
         let keeper =
             Self { folder, maps, denial, rules: None, children, last_start: None, next_check, is_outdated };

@@ -28,15 +28,15 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
-    HealthCheck, LocalNode, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope, Problem,
-    Reachability, SlowStarts,
+    EncryptionPlan, HealthCheck, LocalNode, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope,
+    Problem, Reachability, SlowStarts,
 };
-use landbridge_bpf_loader::Datapath;
+use landbridge_bpf_loader::{Datapath, DatapathError};
 use landbridge_daemon::chain;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::FeedEvent;
-use landbridge_kvstore_schema::{FailoverReport, IpPrefix, Keyspace, NamespacedName};
-use tokio::sync::{mpsc, watch};
+use landbridge_kvstore_schema::{FailoverReport, IpPrefix, Keyspace, NamespacedName, WireGuardKind};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -51,7 +51,7 @@ use crate::datapath::view::{NodeState, Query, SyncStatus};
 use crate::datapath::writer::{DatapathWriter, NetworkChanged};
 use crate::health::{Health, TargetAddresses, Targets};
 use crate::host::heap;
-use crate::host::netlink::{AddressChanges, Netlink};
+use crate::host::netlink::{Netlink, Notifications};
 use crate::host::node_network::{NodeNetwork, Uplinks};
 use crate::host::routes::{Route, RouteTable};
 use crate::store::feeds::{NumberedEvent, PREFIXES};
@@ -118,6 +118,9 @@ pub(crate) struct AddressStatus {
 /// The health check that each port answers.
 pub(crate) type HealthChecks = BTreeMap<NonZeroU16, HealthCheck>;
 
+/// The WireGuard interface exists, and needs its programs.
+pub(crate) type NewWireGuard = (WireGuardKind, oneshot::Sender<Result<(), DatapathError>>);
+
 /// Queues and values that the reconciler reads.
 pub(crate) struct Inputs {
     pub(crate) store_events: mpsc::Receiver<NumberedEvent>,
@@ -126,8 +129,9 @@ pub(crate) struct Inputs {
     pub(crate) queries: mpsc::Receiver<Query>,
     /// Results of the probes.
     pub(crate) health: watch::Receiver<Health>,
-    pub(crate) address_changes: AddressChanges,
+    pub(crate) address_changes: Notifications,
     pub(crate) announced: watch::Receiver<AddressStatus>,
+    pub(crate) wireguard: mpsc::Receiver<NewWireGuard>,
 }
 
 /// Values that the reconciler publishes.
@@ -137,6 +141,8 @@ pub(crate) struct Outputs {
     pub(crate) health_checks: watch::Sender<HealthChecks>,
     pub(crate) announced: watch::Sender<WantedAddresses>,
     pub(crate) slow_starts: watch::Sender<SlowStarts>,
+    /// `None` before the store is read.
+    pub(crate) encryption: watch::Sender<Option<Arc<EncryptionPlan>>>,
     /// Each new value starts a check for sockets with a stale backend.
     pub(crate) socket_checks: watch::Sender<()>,
     pub(crate) pass_duration: Histogram,
@@ -178,6 +184,7 @@ impl Reconciler {
             mesh: Mesh::new(node.local, datapath.maps())
                 .with_limits(datapath.limits())
                 .with_store(node.store)
+                .with_link_mtu(node.network.link_mtu())
                 .with_host_settings(node.host_policies)
                 .with_slow_starts(slow_starts)
                 .with_localhost_node_ports(node.localhost_node_ports),
@@ -229,6 +236,11 @@ impl Reconciler {
                 }
                 Some(query) = inputs.queries.recv() => {
                     query.answer(self.state());
+                    false
+                }
+                Some((kind, reply)) = inputs.wireguard.recv() => {
+                    self.mesh.set_wireguard(kind);
+                    drop(reply.send(self.datapath.attach_wireguard()));
                     false
                 }
                 Ok(()) = inputs.health.changed() => self.update_health(),
@@ -348,6 +360,8 @@ impl Reconciler {
         // Only now does the mesh know which peers had traffic before this agent.
         self.mesh.set_path_quality(&self.inputs.health.borrow().quality);
         if self.progress.needs_probes() {
+            // Probes need the device, which may be gone.
+            self.publish_encryption_plan();
             // Even an empty list has to reach the prober: only then can it report that it has settled.
             self.outputs.probe_targets.send_replace(self.probe_targets());
         }
@@ -459,6 +473,9 @@ impl Reconciler {
             let Pass { scope, nodes, .. } = block_in_place(|| self.write_maps());
             if scope != PassScope::Entries {
                 self.update_probe_targets(scope, &nodes);
+                if (scope == PassScope::Everything || !nodes.is_empty()) && self.datapath.is_guarded() {
+                    self.publish_encryption_plan();
+                }
                 send_if_changed(&self.outputs.health_checks, self.mesh.health_checks());
                 send_if_changed(&self.outputs.announced, self.mesh.announced_here());
             }
@@ -485,6 +502,10 @@ impl Reconciler {
         // An immediate retry would fail again.
         let pause = if self.datapath.has_failed_writes() { MAX_PAUSE } else { pause_after(duration, scope) };
         self.next_pass = Instant::now() + pause;
+    }
+
+    fn publish_encryption_plan(&self) {
+        send_if_changed(&self.outputs.encryption, Some(Arc::new(self.mesh.encryption_plan())));
     }
 
     fn write_maps(&mut self) -> Pass {
@@ -553,7 +574,7 @@ impl Reconciler {
             self.datapath.network(),
             self.endpoints.cidr(),
             pods,
-            remote_nodes.map(|nodes| (nodes, self.mesh.path_mtus())),
+            remote_nodes.map(|nodes| (nodes, self.mesh.path_mtus(), self.mesh.encryption())),
             self.inputs.announced.borrow().held.as_ref(),
             self.datapath.routes(),
         )
@@ -582,7 +603,11 @@ impl Reconciler {
         let usable = |all: &[IpAddr]| all.iter().copied().find(|address| cidr.has_family_of(*address));
         Some((
             node.name.clone(),
-            TargetAddresses { health: usable(&node.health)?, router: usable(&node.routers)? },
+            TargetAddresses {
+                health: usable(&node.health)?,
+                router: usable(&node.routers)?,
+                packet_len: self.mesh.encryption().mtu(node),
+            },
         ))
     }
 

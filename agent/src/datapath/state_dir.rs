@@ -5,6 +5,7 @@
 //!            /node.json             the node's PodCIDR
 //!            /endpoints/<id>.json   one file per endpoint
 //!            /slow-start.json       see `slow_start_file`
+//!            /wireguard-*.json      see `encryption`
 //! ```
 //!
 //! Files are replaced atomically.

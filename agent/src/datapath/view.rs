@@ -123,6 +123,8 @@ pub(crate) struct Names {
     pub(crate) identities: BTreeMap<IpAddr, u32>,
     pub(crate) labels: BTreeMap<u32, Labels>,
     pub(crate) policies: BTreeMap<PolicyLookup, PolicyExplanation>,
+    /// The addresses that pods of this node reach through WireGuard.
+    pub(crate) encrypted: BTreeSet<IpAddr>,
 }
 
 /// A socket that is connected to a backend of a service.
@@ -422,6 +424,11 @@ impl NodeState<'_> {
         let labelled: BTreeSet<u32> = identities.values().copied().chain(query.identities).collect();
         Names {
             addresses: self.mesh.address_names(&query.addresses),
+            encrypted: query
+                .addresses
+                .into_iter()
+                .filter(|address| self.mesh.is_encrypted(*address))
+                .collect(),
             node_ports: self.mesh.node_port_names(&query.node_ports),
             identities,
             labels: labelled.into_iter().filter_map(labels).collect(),

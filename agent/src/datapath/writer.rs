@@ -22,7 +22,9 @@ use self::maps::Maps;
 use crate::datapath::endpoints::record::Attachment;
 use crate::datapath::faults::{DELAY_INTERFACE, DelayLine, FaultError, FaultMaps};
 use crate::host::netlink::{HostAddress, Netlink, NetlinkError};
-use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, Uplinks, set_kernel_parameters};
+use crate::host::node_network::{
+    NodeNetwork, OVERLAY_INTERFACE, Uplinks, WIREGUARD_INTERFACE, set_kernel_parameters,
+};
 use crate::host::routes::{self, Route, RouteTable};
 use crate::host::sysctl::set_ipv6;
 
@@ -44,6 +46,8 @@ pub(crate) struct DatapathWriter {
     refused_routes: RouteTable,
     /// Map writes that failed in the last pass.
     failed_writes: usize,
+    /// Whether the last pass could keep plain packets from all nodes that need encryption.
+    is_guarded: bool,
 }
 
 /// Drop counters and map usage.
@@ -87,12 +91,13 @@ impl DatapathWriter {
             maps,
             faults,
             delay: None,
-            routes: routes::read(&netlink).await?,
+            routes: routes::read(&netlink, routes::MAIN_TABLE).await?,
             netlink,
             network,
             uplinks,
             refused_routes: RouteTable::new(),
             failed_writes: 0,
+            is_guarded: false,
         })
     }
 
@@ -134,11 +139,20 @@ impl DatapathWriter {
         self.failed_writes > 0
     }
 
+    pub(crate) const fn is_guarded(&self) -> bool {
+        self.is_guarded
+    }
+
     /// Executes map writes. Returns false if the next pass has to repeat something.
     ///
     /// After the first complete write, the programs of an older version are replaced.
     pub(crate) fn write_maps(&mut self, writes: &[MapWrite]) -> bool {
-        let maps::Outcome { failed, error, .. } = block_in_place(|| self.maps.write(writes));
+        let guarded = block_in_place(|| self.maps.guard(writes));
+        self.is_guarded = guarded.is_ok();
+        let maps::Outcome { failed, error, .. } = match guarded {
+            Ok(()) => block_in_place(|| self.maps.write(writes)),
+            Err(error) => maps::Outcome::of_error(writes.len().max(1), &error),
+        };
         if failed != self.failed_writes {
             if failed > 0 {
                 let error = error.unwrap_or_default();
@@ -155,15 +169,17 @@ impl DatapathWriter {
         if let Err(error) = &replaced {
             warn!(error = chain(error), "programs of an older version not replaced, retrying");
         }
-        replaced.is_ok() && self.follow_host_policies()
+        replaced.is_ok() && self.follow_optional_programs()
     }
 
-    /// Attaches the programs for host policies while the node has any. Returns whether that has worked.
-    fn follow_host_policies(&mut self) -> bool {
+    /// Attaches the programs for host policies and for encryption only while they have work. Returns whether that has worked.
+    fn follow_optional_programs(&mut self) -> bool {
         let are_needed = self.maps().endpoints.contains_key(&Endpoint::HOST_KEY);
-        let attached = block_in_place(|| self.maps.datapath.set_host_programs(are_needed));
+        let (has_guards, datapath) = (!self.maps().encrypted.is_empty(), &mut self.maps.datapath);
+        let attached =
+            block_in_place(|| datapath.set_host_programs(are_needed).and(datapath.set_guards(has_guards)));
         if let Err(error) = &attached {
-            warn!(error = chain(error), "programs for host policies not changed, retrying");
+            warn!(error = chain(error), "programs for host policies or encryption not changed, retrying");
         }
         attached.is_ok()
     }
@@ -244,7 +260,7 @@ impl DatapathWriter {
         });
         for change in routes::plan(desired, &self.routes, may_be_gone) {
             let (prefix, route) = change.route();
-            match routes::apply(&self.netlink, change).await {
+            match routes::apply(&self.netlink, routes::MAIN_TABLE, change).await {
                 Ok(()) => {
                     change.record(&mut self.routes);
                     self.refused_routes.remove(&prefix);
@@ -261,7 +277,7 @@ impl DatapathWriter {
 
     /// Reads this agent's routes from the kernel again, in case another program has changed them.
     pub(crate) async fn reload_routes(&mut self) -> Result<(), NetlinkError> {
-        self.routes = routes::read(&self.netlink).await?;
+        self.routes = routes::read(&self.netlink, routes::MAIN_TABLE).await?;
         Ok(())
     }
 
@@ -325,6 +341,10 @@ impl DatapathWriter {
     /// Attaches the programs that guard a pod's host interface.
     pub(crate) fn attach_endpoint(&mut self, host_interface: &str) -> Result<(), DatapathError> {
         block_in_place(|| self.maps.datapath.attach_endpoint(host_interface))
+    }
+
+    pub(crate) fn attach_wireguard(&mut self) -> Result<(), DatapathError> {
+        block_in_place(|| self.maps.datapath.attach_wireguard(WIREGUARD_INTERFACE))
     }
 
     /// Removes the programs of a host interface that is gone.

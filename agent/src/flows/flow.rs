@@ -13,7 +13,7 @@ mod resolver;
 mod shared;
 mod socket_owners;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -81,6 +81,8 @@ pub(crate) struct PacketDetails {
     pub(crate) opens: bool,
     /// Whether the packet belongs to the reply direction of its connection, if that is known.
     pub(crate) is_reply: Option<bool>,
+    /// Whether it crosses the network in WireGuard, or has done so.
+    pub(crate) is_encrypted: bool,
     /// Length of the frame in bytes.
     pub(crate) length: u16,
     /// Index of the interface with the program that reported the packet.
@@ -119,6 +121,7 @@ struct FlowNames {
     identities: BTreeMap<IpAddr, u32>,
     labels: BTreeMap<u32, Labels>,
     policies: BTreeMap<PolicyLookup, Arc<PolicyExplanation>>,
+    encrypted: BTreeSet<IpAddr>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -180,6 +183,21 @@ pub(crate) const fn is_by_policy(reason: Reason) -> bool {
 const fn is_refused_call(event: &Event) -> bool {
     event.kind == EventKind::Drop as u8
         && matches!(Reason(event.sub_type), Reason::NO_SERVICE_BACKEND | Reason::FORBIDDEN_SOURCE)
+}
+
+/// Returns whether a packet takes WireGuard. Packets between the addresses of two nodes do not, and some were dropped for that.
+fn is_encrypted(event: &Event, names: &FlowNames) -> bool {
+    let is_trace = event.kind == EventKind::Trace as u8;
+    let is_plain = if is_trace {
+        [TracePoint::ToNetwork, TracePoint::FromNetwork].iter().any(|point| *point as u8 == event.sub_type)
+    } else {
+        matches!(Reason(event.sub_type), Reason::UNENCRYPTED | Reason::INVALID_SOURCE)
+    };
+    let is_node = |identity| matches!(identity, identity::HOST | identity::REMOTE_NODE);
+    let is_between_nodes = is_node(event.source_identity) && is_node(event.destination_identity);
+    !is_plain
+        && !is_between_nodes
+        && [event.source, event.destination].iter().any(|end| names.encrypted.contains(&(*end).into()))
 }
 
 /// Returns the key of [`FlowNames::node_ports`], if a port may be a `NodePort`.
@@ -258,6 +276,10 @@ impl Flow {
         }
     }
 
+    pub(crate) const fn is_encrypted(&self) -> bool {
+        matches!(self.details, FlowDetails::Packet(PacketDetails { is_encrypted: true, .. }))
+    }
+
     /// Whether the flow is the trace of an arriving packet.
     pub(crate) fn is_arrival(&self) -> bool {
         let FlowDetails::Packet(packet) = &self.details else { return false };
@@ -305,6 +327,7 @@ impl Flow {
                 icmp_type: is_icmp.then_some(destination_port),
                 opens: event.flags & OPENS_TRACKED == OPENS_TRACKED,
                 is_reply: (event.flags & Event::TRACKED != 0).then_some(event.flags & Event::REPLY != 0),
+                is_encrypted: is_encrypted(event, names),
                 length: event.len,
                 interface: event.interface,
                 policy: policy_explanation(event, names).cloned(),
@@ -432,6 +455,7 @@ pub(super) mod tests {
             destination: Some(endpoint(4, None)),
             protocol: TCP,
             details: FlowDetails::Packet(PacketDetails {
+                is_encrypted: false,
                 kind,
                 trace_point: None,
                 tcp_flags: 0b1_0010,

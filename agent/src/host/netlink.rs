@@ -1,8 +1,9 @@
 //! Netlink requests in one network namespace: the namespace of the thread that connected.
 
-mod address_changes;
+mod notifications;
 mod proxy_neighbours;
 mod rate_limit;
+mod wireguard;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -22,7 +23,8 @@ use rtnetlink::{
 use rustix::io::Errno;
 use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use self::address_changes::AddressChanges;
+pub(crate) use self::notifications::Notifications;
+pub(crate) use self::wireguard::KernelWireGuard;
 
 /// A MAC address.
 pub(crate) type Mac = [u8; 6];
@@ -66,6 +68,7 @@ pub(crate) enum InterfaceKind {
         port: u16,
     },
     Veth,
+    WireGuard,
     Other,
 }
 
@@ -375,6 +378,7 @@ fn kind(infos: &[LinkInfo]) -> InterfaceKind {
     let kind = infos.iter().find_map(|info| if let LinkInfo::Kind(kind) = info { Some(kind) } else { None });
     match kind {
         Some(InfoKind::Veth) => InterfaceKind::Veth,
+        Some(InfoKind::Wireguard) => InterfaceKind::WireGuard,
         Some(InfoKind::Vxlan) => overlay(infos).unwrap_or(InterfaceKind::Other),
         _ => InterfaceKind::Other,
     }

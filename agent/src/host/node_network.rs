@@ -25,6 +25,7 @@ use crate::host::pod_cidr::PodCidr;
 use crate::host::sysctl::{self, SysctlError};
 
 pub(crate) const OVERLAY_INTERFACE: &str = "lb_vxlan";
+pub(crate) const WIREGUARD_INTERFACE: &str = "lb_wg";
 pub(crate) const OVERLAY_PORT: u16 = TUNNEL_PORT;
 /// Bytes that a tunnel over IPv4 adds to a packet: Ethernet 14, VXLAN 8, UDP 8, IPv4 20.
 const OVERLAY_OVERHEAD: u32 = 50;
@@ -73,6 +74,11 @@ pub(crate) struct NodeNetwork {
 }
 
 impl NodeNetwork {
+    /// The smallest MTU of the uplinks, or `--mtu`.
+    pub(crate) const fn link_mtu(self) -> u32 {
+        self.overlay_mtu4 + OVERLAY_OVERHEAD
+    }
+
     /// Creates the overlay interface if necessary, and sets addresses and kernel parameters.
     ///
     /// `mtu` replaces the smallest one of the uplinks, if it is smaller.

@@ -25,6 +25,9 @@ use crate::host::netlink::{Netlink, NetlinkError};
 /// Used neither by `/etc/iproute2/rt_protos` nor by routing daemons.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x4c);
 
+/// The table of all routes to pods.
+pub(crate) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     /// Index of the interface. `None` if the destination is unreachable: the kernel returns ICMP errors.
@@ -93,29 +96,29 @@ impl RouteChange {
 ///
 /// # Errors
 /// [`NetlinkError`] if the kernel refuses the request.
-pub(crate) async fn read(netlink: &Netlink) -> Result<RouteTable, NetlinkError> {
-    Ok(netlink.routes().await?.iter().filter_map(from_message).collect())
+pub(crate) async fn read(netlink: &Netlink, table: u32) -> Result<RouteTable, NetlinkError> {
+    Ok(netlink.routes().await?.iter().filter_map(|message| from_message(message, table)).collect())
 }
 
 /// Executes a change in the kernel.
 ///
 /// # Errors
 /// [`NetlinkError`] if the kernel refuses the request.
-pub(crate) async fn apply(netlink: &Netlink, change: RouteChange) -> Result<(), NetlinkError> {
+pub(crate) async fn apply(netlink: &Netlink, table: u32, change: RouteChange) -> Result<(), NetlinkError> {
     match change {
         RouteChange::Add(prefix, route) => {
-            netlink.add_route(message(prefix, route), &prefix.to_string()).await
+            netlink.add_route(message(table, prefix, route), &prefix.to_string()).await
         }
         RouteChange::Replace(prefix, route) => {
-            netlink.replace_route(message(prefix, route), &prefix.to_string()).await
+            netlink.replace_route(message(table, prefix, route), &prefix.to_string()).await
         }
         RouteChange::Remove(prefix, route) => {
-            netlink.remove_route(message(prefix, route), &prefix.to_string()).await
+            netlink.remove_route(message(table, prefix, route), &prefix.to_string()).await
         }
     }
 }
 
-fn message(prefix: IpPrefix, route: Route) -> RouteMessage {
+fn message(table: u32, prefix: IpPrefix, route: Route) -> RouteMessage {
     let mut message = match prefix {
         IpPrefix::V4(prefix) => RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(prefix.network(), prefix.len())
@@ -127,6 +130,8 @@ fn message(prefix: IpPrefix, route: Route) -> RouteMessage {
         }
     };
     message.header.protocol = PROTOCOL;
+    // It replaces the number in the header, which has only 8 bits.
+    message.attributes.push(RouteAttribute::Table(table));
     match route.interface {
         Some(interface) => message.attributes.push(RouteAttribute::Oif(interface)),
         None => message.header.kind = RouteType::Unreachable,
@@ -158,9 +163,9 @@ fn destination(message: &RouteMessage) -> Option<IpPrefix> {
     IpPrefix::new(network.unwrap_or(Some(everywhere))?, message.header.destination_prefix_length).ok()
 }
 
-/// Parses a route of this agent in the main table.
-fn from_message(message: &RouteMessage) -> Option<(IpPrefix, Route)> {
-    if message.header.protocol != PROTOCOL || message.header.table != RouteHeader::RT_TABLE_MAIN {
+/// Parses a route of this agent in a table.
+fn from_message(message: &RouteMessage, table: u32) -> Option<(IpPrefix, Route)> {
+    if message.header.protocol != PROTOCOL || !message.attributes.contains(&RouteAttribute::Table(table)) {
         return None;
     }
     let mut interface = None;
@@ -269,7 +274,7 @@ mod tests {
         #[test]
         fn messages_read_back(table in any_table()) {
             let read: RouteTable =
-                table.iter().filter_map(|(prefix, route)| from_message(&message(*prefix, *route))).collect();
+                table.iter().filter_map(|(prefix, route)| from_message(&message(MAIN_TABLE, *prefix, *route), MAIN_TABLE)).collect();
             prop_assert_eq!(read, table);
         }
     }
@@ -277,8 +282,8 @@ mod tests {
     #[test]
     fn routes_of_other_programs_are_ignored() {
         let prefix = "10.1.2.0/24".parse().unwrap();
-        let mut other = message(prefix, Route { interface: Some(3), source: None, mtu: None });
+        let mut other = message(MAIN_TABLE, prefix, Route { interface: Some(3), source: None, mtu: None });
         other.header.protocol = RouteProtocol::Static;
-        assert_eq!(from_message(&other), None);
+        assert_eq!(from_message(&other, MAIN_TABLE), None);
     }
 }

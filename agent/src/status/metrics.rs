@@ -13,7 +13,7 @@ use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
 use landbridge_daemon::metrics::metrics::histogram::{Histogram, exponential_buckets};
 use landbridge_daemon::metrics::{Registry, Unit, encode_certificates, encode_samples};
 use landbridge_kvstore_schema::{
-    ClusterName, ConnectErrors, NamespacedName, NodeReport, PathFault, PathReport,
+    ClusterName, ConnectErrors, EncryptionReport, NamespacedName, NodeReport, PathFault, PathReport,
 };
 use tokio::sync::watch;
 
@@ -133,6 +133,7 @@ fn encode_report(
 ) -> fmt::Result {
     encode_peers(encoder, report, own_cluster)?;
     encode_failovers(encoder, report)?;
+    encode_encryption(encoder, &report.encryption)?;
 
     let certificate = report.certificate.map(|validity| ("agent".to_owned(), validity.from..=validity.until));
     encode_certificates(encoder, certificate.as_slice())?;
@@ -222,6 +223,32 @@ fn encode_failovers(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) ->
     });
     let help = "Share of a cluster in the new connections of such a service";
     encode_samples(encoder, "landbridge_agent_failover_share_ratio", help, None, shares)
+}
+
+fn encode_encryption(encoder: &mut DescriptorEncoder<'_>, report: &EncryptionReport) -> fmt::Result {
+    let device =
+        report.device.map(|kind| ([("implementation", kind.name().to_owned())], ConstGauge::new(1_i64)));
+    encode_samples(
+        encoder,
+        "landbridge_agent_wireguard_device",
+        "1 for what runs WireGuard, while it is used",
+        None,
+        device,
+    )?;
+    let clusters =
+        || report.clusters.iter().map(|(cluster, paths)| ([("to_cluster", cluster.to_string())], paths));
+    let sessions = clusters().map(|(labels, paths)| (labels, ConstGauge::new(i64::from(paths.sessions))));
+    encode_samples(
+        encoder,
+        "landbridge_agent_wireguard_sessions",
+        "Nodes with a WireGuard session, by cluster",
+        None,
+        sessions,
+    )?;
+    let ages = clusters()
+        .map(|(labels, paths)| (labels, ConstGauge::new(i64::from(paths.oldest_handshake_seconds))));
+    let help = "Longest time without a handshake with a node of a cluster, normally below 150 s";
+    encode_samples(encoder, "landbridge_agent_wireguard_handshake_age", help, Some(&Unit::Seconds), ages)
 }
 
 fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {

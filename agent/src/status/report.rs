@@ -15,8 +15,8 @@ use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
-    AppliedDrains, ClusterName, ConnectErrors, DrainedConnections, DropCount, IpPrefix, LandbridgeRecord,
-    NodeReport, ObjectName, PathReport,
+    AppliedDrains, ClusterName, ConnectErrors, DrainedConnections, DropCount, EncryptionReport, IpPrefix,
+    LandbridgeRecord, NodeReport, ObjectName, PathReport,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -71,6 +71,7 @@ pub(crate) struct ReportSources {
     pub(crate) maps: MapPressure,
     pub(crate) aborted_connections: watch::Receiver<u64>,
     pub(crate) drained_connections: watch::Receiver<Option<DrainedConnections>>,
+    pub(crate) encryption: watch::Receiver<EncryptionReport>,
     /// The networks of the uplinks.
     pub(crate) subnets: Vec<IpPrefix>,
     /// Request to renew the agent's certificate. `None` if the report is not used for that.
@@ -234,6 +235,7 @@ impl ReportSources {
             aborted_connections: *self.aborted_connections.borrow(),
             faults: Vec::new(),
             proxy: status.proxy,
+            encryption: self.encryption.borrow().clone(),
             policy_audit_mode: self.audited.is_some() && !self.audits_only_host,
             host_policy_audit_mode: self.audited.is_some() && self.audits_only_host,
             audited: self.audited.as_ref().map_or(0, |audited| *audited.borrow()),
@@ -271,6 +273,7 @@ fn state(report: &NodeReport) -> NodeReport {
         path.round_trip_micros = path.round_trip_micros.min(1);
         path.loss_percent = 0;
     }
+    state.encryption.clusters.values_mut().for_each(|paths| paths.oldest_handshake_seconds = 0);
     state.services.retain(|_, service| service.is_suffering());
     for service in state.services.values_mut() {
         service.errors = ConnectErrors { failed: service.errors.failed.min(1), ..ConnectErrors::default() };

@@ -111,9 +111,15 @@ fn describe(call: &str, message: &[u8]) -> Option<String> {
         "Admin/AddPeer" => {
             let request = admin::AddPeerRequest::decode(message).ok()?;
             let peer = request.peer?;
-            Some(format!("peer {}, pod CIDRs {:?}, dry run: {}", peer.name, peer.pod_cidrs, request.dry_run))
+            let admin::AddPeerRequest { dry_run, encrypt, .. } = request;
+            Some(format!(
+                "peer {}, pod CIDRs {:?}, dry run: {dry_run}, encrypt: {encrypt}",
+                peer.name, peer.pod_cidrs
+            ))
         }
         "Admin/ChangeNodeCidrs" => whole::<admin::ChangeNodeCidrsRequest>(message),
+        "Admin/SetEncryption" => whole::<admin::SetEncryptionRequest>(message),
+        "Admin/RotateKeys" => whole::<admin::RotateKeysRequest>(message),
         "Admin/ConfirmPeer" => whole::<admin::ConfirmPeerRequest>(message),
         "Admin/RemovePeer" => whole::<admin::RemovePeerRequest>(message),
         "Admin/FinishCaReplacement" => whole::<admin::FinishCaReplacementRequest>(message),

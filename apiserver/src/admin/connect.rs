@@ -18,8 +18,8 @@ use std::time::{Duration, SystemTime};
 use landbridge_api::admin::{AddPeerRequest, AddPeerResponse, DescribeClusterResponse};
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node, ObjectName, Peer,
-    used_ca_key,
+    ClusterId, ClusterName, EncryptionMode, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node,
+    ObjectName, Peer, used_ca_key,
 };
 use tokio::time::{Instant, sleep};
 use tracing::info;
@@ -63,6 +63,7 @@ impl AdminContext {
             clock_micros: i64::try_from(clock_micros).unwrap_or(i64::MAX),
             peers: peers.records.keys().map(ToString::to_string).collect(),
             nodes: nodes.records.keys().map(ToString::to_string).collect(),
+            can_encrypt: true,
         })
     }
 
@@ -138,7 +139,8 @@ impl AdminContext {
         }
         let user = User::Remote(self.config.cluster().clone()).common_name(&peer.name);
         self.keys.install(&peer.name, &user, &request.certificate, &peer.ca, now).await?;
-        let is_confirmed = known.get(&peer.name).is_some_and(|known| known.unconfirmed_until.is_none());
+        let confirmed = known.get(&peer.name).filter(|known| known.unconfirmed_until.is_none());
+        let requested = if request.encrypt { EncryptionMode::On } else { EncryptionMode::Off };
         let record = Peer {
             id: u16::try_from(peer.id).expect("`conflicts` has checked the ID"),
             endpoints: peer.endpoints,
@@ -146,7 +148,8 @@ impl AdminContext {
             pod_cidrs: peer.addresses.pod_cidrs,
             node_cidrs: Some(node_cidrs),
             node_addresses: peer.addresses.nodes.into_iter().collect(),
-            unconfirmed_until: (!is_confirmed).then(|| deadline(now, timeout_seconds)),
+            unconfirmed_until: confirmed.is_none().then(|| deadline(now, timeout_seconds)),
+            encryption: confirmed.map_or(requested, |known| known.encryption),
             flow_relays: known.remove(&peer.name).map(|known| known.flow_relays).unwrap_or_default(),
         };
         self.extend_reader(&peer.name, deadline(now, timeout_seconds)).await?;
@@ -197,12 +200,12 @@ impl AdminContext {
         }
         let _lock = self.connect_lock.lock().await;
         let confirm_peer = |peer: &mut Peer| peer.unconfirmed_until = None;
-        let as_peer = self.confirm(&name, &Peer::key(&name).to_string(), confirm_peer).await?;
+        let as_peer = self.change_record(&name, &Peer::key(&name).to_string(), confirm_peer).await?;
         let confirm_reader = |reader: &mut Grantee| {
             reader.unconfirmed_until = None;
             reader.reads_flows = allow_flows.unwrap_or(reader.reads_flows);
         };
-        let as_reader = self.confirm(&name, &Grantee::key(&name).to_string(), confirm_reader).await?;
+        let as_reader = self.change_record(&name, &Grantee::key(&name).to_string(), confirm_reader).await?;
         if as_peer || as_reader { Ok(()) } else { Err(AdminError::NoPeer { name }) }
     }
 
@@ -277,7 +280,7 @@ impl AdminContext {
     }
 
     /// Changes a record. Returns whether it exists.
-    async fn confirm<T: LandbridgeRecord>(
+    pub(super) async fn change_record<T: LandbridgeRecord>(
         &self,
         name: &ClusterName,
         key: &str,
@@ -318,6 +321,9 @@ impl AdminContext {
 
     /// Returns where other clusters reach the store.
     pub(super) fn store_endpoints(&self) -> Vec<String> {
+        if !self.config.public_urls.is_empty() {
+            return self.config.public_urls.clone();
+        }
         let endpoints = self.service_urls(self.config.listen.port());
         let endpoints = if endpoints.is_empty() { self.members.client_urls() } else { endpoints };
         // The store's members do not have their URLs until the first start is complete.
@@ -342,7 +348,9 @@ impl AdminContext {
     /// Returns the URLs of a port of the store's Service, if other clusters can use it.
     pub(super) fn service_urls(&self, port: u16) -> Vec<String> {
         match (&self.config.source, self.objects.borrow().clone()) {
-            (ObjectSource::Kubernetes { namespace, .. }, Some(objects)) => {
+            (ObjectSource::Kubernetes { namespace, .. }, Some(objects))
+                if self.config.public_urls.is_empty() =>
+            {
                 service_urls(&objects, namespace, port)
             }
             _ => Vec::new(),

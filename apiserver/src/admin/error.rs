@@ -51,6 +51,8 @@ pub enum AdminError {
          `clusterctl invite --node-cidr`"
     )]
     InvitedNodes { name: ClusterName, cidrs: String },
+    #[error("the mode of encryption is off, prepared or on")]
+    EncryptionMode,
     #[error("there is no peer {name}; connect it with clusterctl connect")]
     NoPeer { name: ClusterName },
     #[error(
@@ -126,6 +128,7 @@ impl AdminError {
             | Self::Deadline { .. }
             | Self::ServiceName { .. }
             | Self::Cidr(_)
+            | Self::EncryptionMode
             | Self::ClosePeer
             | Self::PeerNode
             | Self::Duration

@@ -230,6 +230,8 @@ fn visible_to(guest: &ClusterName, status: GetStatusResponse) -> GetStatusRespon
         paths: node.paths.into_iter().filter(|path| path.cluster == guest).collect(),
         omitted_paths: node.omitted_paths.into_iter().filter(|paths| paths.cluster == guest).collect(),
         synced_peers: node.synced_peers.into_iter().filter(|peer| peer == guest).collect(),
+        wireguard: node.wireguard,
+        encrypted_paths: node.encrypted_paths.into_iter().filter(|paths| paths.cluster == guest).collect(),
         ..NodeStatus::default()
     });
     GetStatusResponse {

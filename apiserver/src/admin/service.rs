@@ -9,7 +9,8 @@ use landbridge_api::admin::{
     ConfirmPeerResponse, DescribeClusterRequest, DescribeClusterResponse, DrainRequest, DrainResponse,
     FinishCaReplacementRequest, FinishCaReplacementResponse, GetStatusRequest, GetStatusResponse,
     PruneRequest, PruneResponse, RemovePeerRequest, RemovePeerResponse, RequestCertificateRequest,
-    RequestCertificateResponse, SetWeightsRequest, SetWeightsResponse, SignCertificateRequest,
+    RequestCertificateResponse, RotateKeysRequest, RotateKeysResponse, SetEncryptionRequest,
+    SetEncryptionResponse, SetWeightsRequest, SetWeightsResponse, SignCertificateRequest,
     SignCertificateResponse, StartCaReplacementRequest, StartCaReplacementResponse,
 };
 use tonic::{Request, Response, Status};
@@ -66,6 +67,21 @@ impl Admin for AdminService {
         request: Request<ChangeNodeCidrsRequest>,
     ) -> Result<Response<ChangeNodeCidrsResponse>, Status> {
         Ok(Response::new(self.0.change_node_cidrs(request.get_ref()).await?))
+    }
+
+    async fn set_encryption(
+        &self,
+        request: Request<SetEncryptionRequest>,
+    ) -> Result<Response<SetEncryptionResponse>, Status> {
+        self.0.set_encryption(request.get_ref()).await?;
+        Ok(Response::new(SetEncryptionResponse {}))
+    }
+
+    async fn rotate_keys(
+        &self,
+        request: Request<RotateKeysRequest>,
+    ) -> Result<Response<RotateKeysResponse>, Status> {
+        Ok(Response::new(self.0.rotate_keys(request.get_ref()).await?))
     }
 
     async fn confirm_peer(

@@ -9,6 +9,7 @@
 
 pub(super) mod collect;
 mod drain_effects;
+mod encryption;
 mod failovers;
 mod links;
 mod problems;
@@ -25,8 +26,8 @@ use landbridge_api::admin::{
 };
 use landbridge_api::checks::Check;
 use landbridge_kvstore_schema::{
-    AddressType, ClusterId, ClusterName, Kind, LocalService, NamespacedName, Node, NodeReport, ObjectName,
-    Peer, TrafficRecords, Validity, count_backends,
+    AddressType, ClusterId, ClusterName, EncryptionMode, Kind, LocalService, NamespacedName, Node,
+    NodeReport, ObjectName, Peer, TrafficRecords, Validity, count_backends,
 };
 
 use super::backends::{Backend, Backends};
@@ -40,6 +41,8 @@ pub(super) struct StatusSnapshot {
     /// Revision of the local store, or the error of the request.
     pub(super) revision: Result<i64, String>,
     pub(super) is_publisher: bool,
+    /// Within the cluster.
+    pub(super) encryption: EncryptionMode,
     pub(super) replicas: Vec<ReplicaStatus>,
     pub(super) nodes: BTreeMap<ObjectName, Node>,
     pub(super) reports: BTreeMap<ObjectName, NodeReport>,
@@ -96,6 +99,7 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
         failovers: failovers::failovers(&snapshot.reports),
         links: links::links(&snapshot.reports),
         service_health: service_health::service_health(&snapshot.reports),
+        encryption: snapshot.encryption.name().to_owned(),
         warnings: service_health::unknown_clusters(snapshot),
     }
 }
@@ -130,6 +134,10 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         endpoints: report.endpoints,
         aborted_connections: report.aborted_connections,
         proxy: report.proxy.name().to_owned(),
+        wireguard: report.encryption.device.map(|kind| kind.name().to_owned()).unwrap_or_default(),
+        public_key: node.wireguard_public_key.clone(),
+        key_waits_for: report.encryption.key_waits_for.clone(),
+        encrypted_paths: if without_paths { Vec::new() } else { encryption::paths(report) },
         applied_revision: report.applied_revision,
         paths,
         omitted_paths,
@@ -197,6 +205,7 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
         services: records(Kind::Services),
         refused: state.counts.refused.values().sum(),
         refusals: state.counts.refusals.clone(),
+        encryption: peer.record.encryption.name().to_owned(),
         node_cidrs: peer.record.node_cidrs.iter().flatten().map(ToString::to_string).collect(),
     }
 }

@@ -17,8 +17,8 @@ use std::time::Duration;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, Write};
 use landbridge_kvstore_schema::{
-    Area, ClusterId, ClusterName, Identity, Keyspace, Label, LandbridgeKey, LandbridgeRecord,
-    NumericIdentity, Origin, Peer, RecordName, cluster_config_key, lost_cache_key,
+    Area, ClusterEncryption, ClusterId, ClusterName, Identity, Keyspace, Label, LandbridgeKey,
+    LandbridgeRecord, NumericIdentity, Origin, Peer, RecordName, cluster_config_key, lost_cache_key,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -90,9 +90,11 @@ pub(super) async fn restore(
 fn lost_caches(origin: &Origin, copies: &BTreeMap<String, Document>) -> Vec<Write> {
     let writes = |(key, value): (&String, &String)| {
         let name = ClusterName::new(key.strip_prefix(Peer::prefix().as_str())?).ok()?;
-        let id = Peer::decode(key, value.as_bytes()).ok()?.id;
-        let id = ClusterId::new(id.into(), origin.cluster_id.max_clusters()).ok()?;
-        let config = Write::Put { key: cluster_config_key(&name), value: mirrored_config(id).encode() };
+        let peer = Peer::decode(key, value.as_bytes()).ok()?;
+        let encryption = ClusterEncryption::new(peer.encryption, &peer.pod_cidrs);
+        let id = ClusterId::new(peer.id.into(), origin.cluster_id.max_clusters()).ok()?;
+        let config =
+            Write::Put { key: cluster_config_key(&name), value: mirrored_config(id, encryption).encode() };
         Some([config, Write::Put { key: lost_cache_key(&name), value: Vec::new() }])
     };
     copies.values().flatten().filter_map(writes).flatten().collect()

@@ -51,3 +51,5 @@ pub(crate) const EGRESS_BANDWIDTH: &str = "kubernetes.io/egress-bandwidth";
 
 /// Node: the pod CIDRs that Landbridge has assigned to a node without `spec.podCIDRs`. Do not change it.
 pub(crate) const POD_CIDRS: &str = "landbridge.io/pod-cidrs";
+/// Node: where other clusters reach its WireGuard, such as `203.0.113.7` or `203.0.113.7:40001`. Default: its own addresses.
+pub(crate) const PUBLIC_ADDRESS: &str = "landbridge.io/public-address";

@@ -4,9 +4,11 @@ pub mod types;
 mod validation;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use landbridge_kvstore_schema::{AddressType, Ipv4Prefix, Ipv6Prefix, NodeAddress, ObjectName};
+use landbridge_kvstore_schema::{
+    AddressType, Ipv4Prefix, Ipv6Prefix, NodeAddress, ObjectName, WIREGUARD_PORT,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
@@ -20,6 +22,8 @@ pub struct Node {
     pub pod_cidr6: Option<Ipv6Prefix>,
     /// Changes with each boot. Empty if not known.
     pub boot_id: String,
+    /// From its annotation.
+    pub public_address: Option<SocketAddr>,
 }
 
 /// Label with the zone of a node (Kubernetes, "Well-Known Labels").
@@ -39,6 +43,18 @@ impl Node {
             .iter()
             .find(|address| address.address_type == AddressType::InternalIp)
             .map(|address| address.ip)
+    }
+
+    /// Returns where other clusters may reach its WireGuard, the best place first. Empty if only at its internal address.
+    ///
+    /// That one comes before external ones: where it works, the path is private and cheaper.
+    pub fn wireguard_endpoints(&self) -> Vec<SocketAddr> {
+        let external =
+            self.addresses.iter().filter(|address| address.address_type == AddressType::ExternalIp);
+        let external: Vec<_> = external.map(|address| address.ip).collect();
+        let all = self.internal_ip().filter(|_| !external.is_empty()).into_iter().chain(external);
+        let all = all.map(|ip| SocketAddr::new(ip, WIREGUARD_PORT));
+        self.public_address.map_or_else(|| all.collect(), |address| vec![address])
     }
 
     /// Returns the gateway address of its pods: the first address of the pod CIDR.

@@ -20,8 +20,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
-    AddressType, ClientView, ClusterName, ClusterService, Drains, Identity, IpIdentityPair, IpPrefix, Kind,
-    LandbridgeRecord, Node, NodeAddress, Origin, RecordError, RecordName, Rejection, WantedLabels,
+    AddressType, ClientView, ClusterName, ClusterService, Drains, EncryptionMode, Identity, IpIdentityPair,
+    IpPrefix, Kind, LandbridgeRecord, Node, NodeAddress, Origin, RecordError, RecordName, Rejection,
+    WantedLabels,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
@@ -122,6 +123,8 @@ pub struct AdmissionRules {
     pub pod_cidrs: Vec<IpPrefix>,
     /// Where the peer may have nodes. `None` allows all addresses, see [`Peer::node_cidrs`](landbridge_kvstore_schema::Peer).
     pub node_cidrs: Option<Vec<IpPrefix>>,
+    /// This cluster decides it, not the peer's records.
+    pub encryption: EncryptionMode,
     /// Addresses of all clusters, without the nodes of peers. The rules of all peers share them.
     pub clusters: Arc<AddressesByCluster>,
     /// Node addresses of all peers.

@@ -33,7 +33,6 @@ use tracing::{info, warn};
 pub(crate) use self::records::mirrored_config;
 use self::records::{ListState, PeerRecords, TooManyRecords};
 use super::admission::{AdmissionRules, KINDS};
-use super::mirror::Mirror;
 use super::pace::{PROBE_INTERVAL, Pace};
 use super::state::{Outage, PeerState, Phase};
 
@@ -195,7 +194,7 @@ impl PeerWatcher {
     /// Copies records until the peer's config has to be checked again.
     async fn copy_records(&self, config: &ClusterConfig) {
         let (mut rules, mut may_write) = (self.rules.clone(), self.may_write.clone());
-        let mut records = PeerRecords::new(Mirror::new(rules.borrow_and_update().clone()), config);
+        let mut records = PeerRecords::new(rules.borrow_and_update().clone());
         let mut feed =
             self.peer_store.feed_with_limit(STATE_PREFIX, MAX_RECORDS, self.pace.progress_interval());
         let mut ticks = interval(CHECK_INTERVAL);
@@ -218,8 +217,7 @@ impl PeerWatcher {
                 }
                 changed = rules.changed() => {
                     if changed.is_err() { return }
-                    let writes = records.mirror.set_rules(rules.borrow_and_update().clone());
-                    records.pending.extend(writes);
+                    records.set_rules(rules.borrow_and_update().clone());
                 }
                 changed = may_write.changed() => {
                     if changed.is_err() { return }

@@ -22,8 +22,8 @@ use std::time::SystemTime;
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    IpOrPrefix, Keyspace, Labels, LandbridgeRecord, LocalPod, LocalService, NamespacedName, NumericIdentity,
-    ObjectName, Origin, Policy, RecordName,
+    IpOrPrefix, Keyspace, Labels, LandbridgeRecord, LocalPod, LocalService, NamespacedName, NodeKeys,
+    NumericIdentity, ObjectName, Origin, Policy, RecordName,
 };
 
 use self::address_owners::AddressOwners;
@@ -76,6 +76,8 @@ pub struct Publication {
     wanted_labels: BTreeMap<PolicyName, BTreeSet<String>>,
     /// Those that other clusters need of this one.
     labels_for_peers: BTreeSet<String>,
+    /// What the agents have published.
+    node_keys: BTreeMap<ObjectName, NodeKeys>,
     /// Endpoint slices by service.
     slices: BTreeMap<NamespacedName, BTreeMap<ObjectName, Arc<EndpointSlice>>>,
     stored: StoredRecords,
@@ -104,6 +106,7 @@ impl Publication {
             policy_labels: BTreeSet::new(),
             wanted_labels: BTreeMap::new(),
             labels_for_peers: BTreeSet::new(),
+            node_keys: BTreeMap::new(),
             slices: BTreeMap::new(),
             stored: StoredRecords::new(hashes),
             compares_all: true,
@@ -126,6 +129,25 @@ impl Publication {
     /// Notes that the store has this record.
     pub fn insert_stored(&mut self, key: &str, value: &[u8]) {
         self.stored.insert(key, value);
+    }
+
+    /// Notes a record below [`NodeKeys::prefix`], or its deletion. Returns whether the keys of its node have changed.
+    pub fn set_node_keys(&mut self, key: &str, value: Option<&[u8]>) -> bool {
+        let node = key.strip_prefix(NodeKeys::prefix().as_str()).and_then(|name| ObjectName::new(name).ok());
+        let Some(node) = node else { return false };
+        let keys = value.and_then(|value| NodeKeys::decode(key, value).ok());
+        if self.node_keys.get(&node) == keys.as_ref() {
+            return false;
+        }
+        self.node_keys.remove(&node);
+        self.node_keys.extend(keys.map(|keys| (node.clone(), keys)));
+        if let Some(value) = value {
+            // It is deleted unless the node exists.
+            self.stored.insert(key, value);
+            self.earlier_keys.insert(key.to_owned());
+        }
+        self.affected.insert(Subject::Node(node));
+        true
     }
 
     /// Replaces the known content of the store.
@@ -288,7 +310,7 @@ impl Publication {
         match subject {
             Subject::Identity(number) => self.identity_keys(*number).into(),
             Subject::Node(name) if objects.nodes.contains_key(name) => {
-                vec![key(&RecordName::Node(name.clone()))]
+                vec![key(&RecordName::Node(name.clone())), NodeKeys::key(name).to_string()]
             }
             Subject::Service(name) if objects.services.contains_key(name) => {
                 vec![LocalService::key(name).to_string(), key(&RecordName::Service(name.clone()))]
@@ -396,6 +418,11 @@ impl Publication {
         {
             upserts.extend(self.isolate(name));
         }
+        if let Subject::Node(name) = &subject
+            && self.objects.nodes.contains_key(name)
+        {
+            self.stored.confirm(&NodeKeys::key(name).to_string());
+        }
         for (key, value) in records {
             if value.len() > MAX_RECORD_BYTES {
                 // The store would refuse it, with all other changes. Its earlier version stays.
@@ -423,7 +450,7 @@ impl Publication {
             }
             Subject::Node(name) => {
                 if let Some(node) = self.objects.nodes.get(name) {
-                    records.node(&self.facts.origin, node);
+                    records.node(&self.facts.origin, node, self.node_keys.get(name).copied());
                 }
             }
             Subject::Pod(name) => {

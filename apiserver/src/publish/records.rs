@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{
-    AddressType, Capabilities, ClusterConfig, EndpointSlicesExportMode, Family, Identity, IpIdentityPair,
-    IpOrPrefix, Kind, Labels, LandbridgeKey, LandbridgeRecord, NamespacedName, Node as NodeRecord,
-    NodeAddress, NumericIdentity, Origin, ServiceCidrs, SharedFacts, cluster_config_key,
-    load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339, service_address_key,
+    AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode, EndpointSlicesExportMode,
+    Family, Identity, IpIdentityPair, IpOrPrefix, Kind, Labels, LandbridgeKey, LandbridgeRecord,
+    NamespacedName, Node as NodeRecord, NodeAddress, NodeKeys, NumericIdentity, Origin, ServiceCidrs,
+    SharedFacts, cluster_config_key, load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339,
+    service_address_key,
 };
 
 use crate::identities::LabelFilter;
@@ -31,6 +32,8 @@ pub struct ClusterFacts {
     /// Labels that define identities.
     pub identity_labels: LabelFilter,
     pub external_ips: ExternalIps,
+    /// Within the cluster.
+    pub encryption: EncryptionMode,
     /// The ports at which nodes call apiservers.
     pub ports: BTreeSet<u16>,
 }
@@ -62,7 +65,7 @@ impl Records {
         }
     }
 
-    pub(super) fn node(&mut self, origin: &Origin, node: &Node) {
+    pub(super) fn node(&mut self, origin: &Origin, node: &Node, keys: Option<NodeKeys>) {
         if node.internal_ip().is_none() {
             self.problems.push(format!(
                 "node {} has no InternalIP, so its pods are unreachable; add it to status.addresses",
@@ -71,7 +74,7 @@ impl Records {
         }
         let routers = node.router().map(IpAddr::V4).into_iter().chain(node.router6().map(IpAddr::V6));
         let routers = routers.map(|ip| NodeAddress { address_type: AddressType::CiliumInternalIp, ip });
-        let record = NodeRecord {
+        let mut record = NodeRecord {
             name: node.name.clone(),
             addresses: node.addresses.iter().cloned().chain(routers).collect(),
             ipv4_pod_cidrs: node.pod_cidr.into_iter().collect(),
@@ -86,6 +89,10 @@ impl Records {
             wireguard_public_key: String::new(),
             boot_id: node.boot_id.clone(),
         };
+        record.set_wireguard_endpoints(&node.wireguard_endpoints());
+        if let Some(keys) = keys {
+            record.set_wireguard_keys(keys);
+        }
         self.add(origin.keyspace.key(&record.record_name()), record.encode(origin));
     }
 
@@ -129,6 +136,7 @@ pub(super) fn cluster_records(
             max_connected_clusters: cluster_id.max_clusters().get().into(),
             service_exports_enabled: Some(false),
             endpoint_slices_export_mode: EndpointSlicesExportMode::ServicesOnly,
+            encryption: ClusterEncryption::new(facts.encryption, &facts.cidrs.pods),
         },
     };
     let shared = SharedFacts { version: facts.version.clone(), pod_cidrs: facts.cidrs.pods.clone() };

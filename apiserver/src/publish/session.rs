@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::{ClientError, Creation, FeedEvent, KeyValue, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
-    Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey, NamespacedName,
+    Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey, NamespacedName, NodeKeys,
     NumericIdentity, ObjectName, RecordName, WantedLabels, load_balancer_ips_prefix, node_port_prefix,
     pod_cidr_prefix, rfc3339, service_address_prefix,
 };
@@ -38,6 +38,8 @@ pub(crate) fn published_key() -> String {
 const HEARTBEAT_TTL: Duration = Duration::from_mins(2);
 /// How often the end of a delay is checked.
 const HOLD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest time between two passes for the keys of nodes.
+const KEYS_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of identities that are created in parallel.
 const MAX_PARALLEL_CREATIONS: usize = 64;
 
@@ -79,8 +81,14 @@ impl<'a> Session<'a> {
         let found = self.read_store().await?;
         self.restore_allocations(&found);
         self.set_labels_for_peers(&found);
+        let of_nodes = NodeKeys::prefix();
+        for found in found.iter().filter(|found| of_nodes.contains(found.key.as_bytes())) {
+            self.publication.set_node_keys(&found.key, Some(&found.value));
+        }
         let mut wanted_labels = self.client.feed(WantedLabels::copies().as_str());
         let (mut may_want_others, mut next_labels) = (false, tokio::time::Instant::now());
+        let mut node_keys = self.client.feed(NodeKeys::prefix().as_str());
+        let (mut has_new_keys, mut next_keys) = (false, tokio::time::Instant::now());
         let heartbeat = self.client.keep_lease(HEARTBEAT_TTL).await?;
         self.write_heartbeat(&heartbeat).await?;
         let published = PublishedNames::of(&self.facts.origin.keyspace, &found);
@@ -111,6 +119,15 @@ impl<'a> Session<'a> {
                         break;
                     }
                     _ = heartbeats.tick() => self.write_heartbeat(&heartbeat).await?,
+                    Some(event) = node_keys.next() => has_new_keys |= match event {
+                        FeedEvent::Upsert(found) => self.publication.set_node_keys(&found.key, Some(&found.value)),
+                        FeedEvent::Delete { key, .. } => self.publication.set_node_keys(&key, None),
+                        _ => false,
+                    },
+                    () = sleep_until(next_keys), if has_new_keys => {
+                        (has_new_keys, next_keys) = (false, tokio::time::Instant::now() + KEYS_INTERVAL);
+                        break;
+                    }
                     Some(event) = wanted_labels.next() => {
                         may_want_others |= !matches!(event, FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. });
                     }

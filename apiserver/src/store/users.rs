@@ -12,14 +12,14 @@
 //! - The user is the common name of a client certificate. The store accepts certificates of this cluster's
 //!   CA only, and none with a revoked key (`revocation`).
 //! - Only `admin-<cluster>` can read or write `landbridge/config/` and `landbridge/lock/`. Of all other
-//!   users, only agents can write, and only the report of their own node.
+//!   users, only agents can write, and only the report and the public keys of their own node.
 //! - After its data was lost, the store admits users step by step ([`Admission`]).
 //! - This module is pure.
 
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
-    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, KeyPrefix, NodeReport, ObjectName,
+    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, KeyPrefix, NodeKeys, NodeReport, ObjectName,
     cluster_config_key, heartbeat_prefix, synced_prefix,
 };
 use landbridge_kvstore_server::{AccessRules, Grant};
@@ -79,7 +79,11 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
         User::Agent(node) => {
             let areas = [Area::Shared, Area::Local, Area::Health].map(area);
             let read = [heartbeat(), state(), cache(), configs(), canaries()].into_iter().chain(areas);
-            (false, read.collect(), vec![single(&NodeReport::key(node).to_string())])
+            (
+                false,
+                read.collect(),
+                [NodeReport::key(node), NodeKeys::key(node)].map(|key| single(&key.to_string())).into(),
+            )
         }
         User::Remote(_) => {
             let config = single(&cluster_config_key(cluster));

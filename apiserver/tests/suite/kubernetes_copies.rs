@@ -11,7 +11,7 @@ use landbridge_apiserver::store::data_dir::DataDir;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
 use landbridge_daemon::Tasks;
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, Grantee, Keyspace, LandbridgeRecord, MaxClusters, Origin, Peer,
+    ClusterId, ClusterName, EncryptionMode, Grantee, Keyspace, LandbridgeRecord, MaxClusters, Origin, Peer,
 };
 use landbridge_lab::{SimulatedKubernetesApi, wait_until_async};
 use serde_json::json;
@@ -85,6 +85,7 @@ impl Apiserver {
 
 fn peer() -> Peer {
     Peer {
+        encryption: EncryptionMode::Off,
         id: 2,
         endpoints: vec!["https://192.0.2.2:2379".to_owned()],
         ca_certificate: "PEM".to_owned(),

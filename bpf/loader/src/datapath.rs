@@ -13,8 +13,8 @@ use crate::error::{DatapathError, MapError};
 use crate::events::Events;
 use crate::growth;
 use crate::hooks::{
-    self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, HOST_PROGRAMS, OVERLAY_PROGRAMS,
-    UPLINK_PROGRAMS,
+    self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, GUARD_PROGRAMS, HOST_PROGRAMS,
+    OVERLAY_PROGRAMS, UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
 };
 use crate::kernel_features::{Feature, Kernel};
 use crate::map_sizes::MapSizes;
@@ -37,6 +37,8 @@ const OVERLAY: &str = "overlay";
 const UPLINK: &str = "uplink";
 const ENDPOINTS: &str = "endpoints";
 const HOST: &str = "host";
+const GUARDS: &str = "guards";
+const WIREGUARD: &str = "wireguard";
 const FAULTS: &str = "faults";
 const DELAY: &str = "delay";
 
@@ -94,6 +96,8 @@ pub struct Datapath {
     growth: Option<Growth>,
     /// Whether all interfaces have the programs for host policies, or none. `None` if that is unknown.
     has_host_programs: Option<bool>,
+    /// The same for the programs that drop plain packets.
+    has_guards: Option<bool>,
 }
 
 /// The first step of a growth, see [`Datapath::plan_growth`].
@@ -230,6 +234,7 @@ impl Datapath {
             socket_map,
             growth: None,
             has_host_programs: None,
+            has_guards: None,
         };
         if datapath.older.is_empty() {
             datapath.attach()?;
@@ -350,6 +355,10 @@ impl Datapath {
         let options = self.options.clone();
         let endpoints = self.endpoint_links();
         hooks::refresh(&mut self.object, &endpoints, &ENDPOINT_PROGRAMS, self.attachment)?;
+        hooks::refresh(&mut self.object, &self.pins.join(WIREGUARD), &WIREGUARD_PROGRAMS, self.attachment)?;
+        self.has_guards = None;
+        let are_needed = !self.maps.encrypted().entries()?.is_empty();
+        self.set_guards(are_needed)?;
         let overlay = std::slice::from_ref(&options.overlay_interface);
         for (links, interfaces, programs) in [
             (OVERLAY, overlay, &OVERLAY_PROGRAMS),
@@ -401,6 +410,37 @@ impl Datapath {
         hooks::remove_others(&links, &current, &HOST_PROGRAMS)?;
         self.has_host_programs = Some(are_needed);
         Ok(())
+    }
+
+    /// Attaches the programs that drop plain packets from and to the entries of the `ENCRYPTED` map, or detaches them.
+    ///
+    /// # Errors
+    /// [`DatapathError`]. The call can be repeated.
+    pub fn set_guards(&mut self, are_needed: bool) -> Result<(), DatapathError> {
+        if self.has_guards == Some(are_needed) {
+            return Ok(());
+        }
+        self.has_guards = None;
+        let (links, (of_overlay, of_uplinks)) = (self.pins.join(GUARDS), GUARD_PROGRAMS.split_at(2));
+        let uplinks = self.options.uplink_interfaces.iter().map(|uplink| (uplink, of_uplinks));
+        let all = uplinks.chain([(&self.options.overlay_interface, of_overlay)]).filter(|_| are_needed);
+        let current = all.map(|(interface, programs)| {
+            hooks::attach_interface(&mut self.object, &links, interface, programs, self.attachment)
+        });
+        hooks::remove_others(&links, &current.collect::<Result<Vec<_>, _>>()?, &GUARD_PROGRAMS)?;
+        self.has_guards = Some(are_needed);
+        Ok(())
+    }
+
+    /// Attaches the programs for the WireGuard interface. Without them, its packets count as plain ones.
+    ///
+    /// # Errors
+    /// [`DatapathError`] if the interface does not exist, or the kernel refuses a program.
+    pub fn attach_wireguard(&mut self, interface: &str) -> Result<(), DatapathError> {
+        let (links, attachment) = (self.pins.join(WIREGUARD), self.attachment);
+        let current =
+            hooks::attach_interface(&mut self.object, &links, interface, &WIREGUARD_PROGRAMS, attachment)?;
+        hooks::remove_others(&links, &[current], &WIREGUARD_PROGRAMS)
     }
 
     /// Attaches the endpoint programs to `interface`, the node's end of a pod's veth pair.
@@ -558,17 +598,18 @@ impl Datapath {
     pub fn remove(pins: &Path) -> Result<(), DatapathError> {
         for version in hooks::directories(pins)? {
             for (links, programs) in [
-                (OVERLAY, OVERLAY_PROGRAMS),
-                (UPLINK, UPLINK_PROGRAMS),
-                (ENDPOINTS, ENDPOINT_PROGRAMS),
-                (HOST, HOST_PROGRAMS),
-                (FAULTS, FAULT_PROGRAMS),
+                (OVERLAY, &OVERLAY_PROGRAMS[..]),
+                (UPLINK, &UPLINK_PROGRAMS),
+                (ENDPOINTS, &ENDPOINT_PROGRAMS),
+                (HOST, &HOST_PROGRAMS),
+                (WIREGUARD, &WIREGUARD_PROGRAMS),
+                (GUARDS, &GUARD_PROGRAMS),
+                (FAULTS, &FAULT_PROGRAMS),
+                (DELAY, &DELAY_PROGRAMS),
             ] {
                 let directories = hooks::directories(&version.join(links))?;
-                directories.iter().try_for_each(|directory| hooks::remove_interface(directory, &programs))?;
+                directories.iter().try_for_each(|directory| hooks::remove_interface(directory, programs))?;
             }
-            let delay = hooks::directories(&version.join(DELAY))?;
-            delay.iter().try_for_each(|directory| hooks::remove_interface(directory, &DELAY_PROGRAMS))?;
             hooks::remove_directory(&version)?;
         }
         Ok(())

@@ -5,10 +5,11 @@ use std::fmt;
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
-    Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Direction, EXEMPTIONS_LEN,
-    Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts,
-    IpcacheEntry, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress, NodeEntry,
-    PolicyEntry, PolicyKey, Reason, ServiceFlow, ServiceFlowKey, SourceKey, TrafficCount, metrics_index,
+    Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Direction, ENCRYPTED_LEN,
+    EXEMPTIONS_LEN, Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey,
+    FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NODE_ADDRESSES_LEN,
+    NodeAddress, NodeEntry, PolicyEntry, PolicyKey, Reason, ServiceFlow, ServiceFlowKey, SourceKey,
+    TrafficCount, metrics_index,
 };
 
 use crate::connections::Connections;
@@ -17,9 +18,9 @@ use crate::generation::Generation;
 use crate::ipcache::Ipcache;
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{
-    BACKENDS, CIDRS, ENDPOINTS, EXEMPTIONS, FAULT_TARGETS, FAULTS, FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE,
-    IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODE_ADDRESSES, NODES, POLICY, ROUTERS, SERVICE_FLOWS,
-    SERVICES, SOURCES,
+    BACKENDS, CIDRS, ENCRYPTED, ENDPOINTS, EXEMPTIONS, FAULT_TARGETS, FAULTS, FRAGMENTS, GENERATION,
+    IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODE_ADDRESSES, NODES, POLICY, ROUTERS,
+    SERVICE_FLOWS, SERVICES, SOURCES,
 };
 use crate::mmap_array::MmapArray;
 use crate::nodes::Nodes;
@@ -36,6 +37,7 @@ pub struct DatapathMaps {
     pub(crate) policy: KernelMap<PolicyKey, PolicyEntry>,
     exemptions: KernelMap<Exemption, u8>,
     pub(crate) node_addresses: KernelMap<Address, NodeAddress>,
+    encrypted: KernelMap<CidrKey, u32>,
     sources: KernelMap<SourceKey, u8>,
     pub(crate) connections: Connections,
     fragments: KernelMap<FragmentKey, FragmentPorts>,
@@ -72,6 +74,7 @@ impl DatapathMaps {
                 NODE_ADDRESSES_LEN,
                 take(object, NODE_ADDRESSES)?,
             )?,
+            encrypted: KernelMap::new(ENCRYPTED, ENCRYPTED_LEN, take(object, ENCRYPTED)?)?,
             sources: KernelMap::new(SOURCES, sizes.sources, take(object, SOURCES)?)?,
             connections: Connections::of(object, sizes)?,
             fragments: KernelMap::new(FRAGMENTS, sizes.fragments, take(object, FRAGMENTS)?)?,
@@ -150,6 +153,11 @@ impl DatapathMaps {
     /// The addresses of other nodes with a host policy.
     pub fn node_addresses(&mut self) -> TypedMap<'_, Address, NodeAddress> {
         self.node_addresses.borrow(&mut self.generation)
+    }
+
+    /// The nodes and pod CIDRs that get no plain packets, see [`ENCRYPTED_LEN`].
+    pub fn encrypted(&mut self) -> TypedMap<'_, CidrKey, u32> {
+        self.encrypted.borrow(&mut self.generation)
     }
 
     /// Client ranges of restricted services. The values have no meaning.

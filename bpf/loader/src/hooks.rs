@@ -52,6 +52,16 @@ pub(crate) const ENDPOINT_PROGRAMS: [InterfaceProgram; 2] =
 pub(crate) const HOST_PROGRAMS: [InterfaceProgram; 2] =
     [("from_host", TcAttachType::Egress), ("to_host", TcAttachType::Ingress)];
 
+/// Programs for the WireGuard interface.
+pub(crate) const WIREGUARD_PROGRAMS: [InterfaceProgram; 2] =
+    [("from_wireguard", TcAttachType::Ingress), ("stop_loop", TcAttachType::Egress)];
+/// Programs while the traffic with any node has to be encrypted: two for the tunnel interface, and one for the uplinks.
+pub(crate) const GUARD_PROGRAMS: [InterfaceProgram; 3] = [
+    ("require_decrypted", TcAttachType::Ingress),
+    WIREGUARD_PROGRAMS[1],
+    ("refuse_plain", TcAttachType::Egress),
+];
+
 /// Programs for the interfaces to other nodes while a drill injects faults. They run before those of the datapath.
 pub(crate) const FAULT_PROGRAMS: [InterfaceProgram; 2] =
     [("fault_in", TcAttachType::Ingress), ("fault_out", TcAttachType::Egress)];
@@ -73,7 +83,8 @@ pub enum Attachment {
 /// Loads all programs into the kernel, before any of them is attached. Those for drills are missing.
 pub(crate) fn load_programs(object: &mut Ebpf) -> Result<(), DatapathError> {
     let of_interfaces = [OVERLAY_PROGRAMS, UPLINK_PROGRAMS, ENDPOINT_PROGRAMS, HOST_PROGRAMS];
-    let of_interfaces = of_interfaces.into_iter().flatten().map(|(name, _)| name);
+    let for_encryption = GUARD_PROGRAMS.into_iter().chain([WIREGUARD_PROGRAMS[0]]);
+    let of_interfaces = of_interfaces.into_iter().flatten().chain(for_encryption).map(|(name, _)| name);
     let steps = Step::ALL.map(Step::program);
     load(object, SOCKET_PROGRAMS.into_iter().chain(of_interfaces).chain(steps))
 }
@@ -275,6 +286,7 @@ fn attach_classifier(
 /// The order of the programs at one hook. A delayed packet has to pass host policies before it is held.
 pub(crate) fn position((name, _): InterfaceProgram) -> i16 {
     match name {
+        "require_decrypted" | "refuse_plain" | "stop_loop" => -3,
         "from_host" => -2,
         "fault_in" | "fault_out" => -1,
         "to_host" => 1,

@@ -23,13 +23,13 @@ use landbridge_bpf_maps::LruMap;
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Allowance, BACKEND_KEYS_LEN, Backend, BackendKey, BlockEntry,
     BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats, ConnectedSocket, Connection,
-    ConnectionGroup, EXEMPTIONS_LEN, Endpoint, EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN,
-    FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN, HANDSHAKES_LEN,
-    HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake, HandshakeKey, HeldFragment, HeldSlots, IpcacheEntry,
-    IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NAMED_ADDRESSES_LEN,
-    NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry, Owner, PROXY_BUDGETS_LEN, PolicyEntry,
-    PolicyKey, Proxy, ProxyBudget, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup,
-    SocketTranslation, SourceKey, Step, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
+    ConnectionGroup, ENCRYPTED_LEN, EXEMPTIONS_LEN, Endpoint, EventBudget, EventControl, Exemption,
+    FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN,
+    HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake, HandshakeKey, HeldFragment, HeldSlots,
+    IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN, MasqueradeEntry, MasqueradeKey,
+    NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry, Owner,
+    PROXY_BUDGETS_LEN, PolicyEntry, PolicyKey, Proxy, ProxyBudget, ServiceEntry, ServiceFlow, ServiceFlowKey,
+    ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -42,6 +42,7 @@ pub(crate) const IP_BLOCKS: &str = "IP_BLOCKS";
 pub(crate) const ROUTERS: &str = "ROUTERS";
 pub(crate) const EXEMPTIONS: &str = "EXEMPTIONS";
 pub(crate) const NODE_ADDRESSES: &str = "NODE_ADDRESSES";
+pub(crate) const ENCRYPTED: &str = "ENCRYPTED";
 pub(crate) const ENDPOINTS: &str = "ENDPOINTS";
 pub(crate) const POLICY: &str = "POLICY";
 pub(crate) const NODES: &str = "NODES";
@@ -138,7 +139,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 45] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 46] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (IPCACHE, MapSpec::new::<u32, IpcacheLine>(Array, sizes.ipcache_lines())),
@@ -148,6 +149,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 45] {
         (ROUTERS, MapSpec::new::<Address, Address>(Hash, sizes.nodes)),
         (EXEMPTIONS, MapSpec::new::<Exemption, u8>(Hash, EXEMPTIONS_LEN)),
         (NODE_ADDRESSES, MapSpec::new::<Address, NodeAddress>(Hash, NODE_ADDRESSES_LEN)),
+        (ENCRYPTED, MapSpec::new::<CidrKey, u32>(LpmTrie, ENCRYPTED_LEN)),
         (ENDPOINTS, MapSpec::new::<Address, Endpoint>(Hash, sizes.endpoints)),
         (POLICY, MapSpec::new::<PolicyKey, PolicyEntry>(Hash, sizes.policy)),
         (NODES, MapSpec::new::<u32, NodeEntry>(Array, sizes.nodes)),

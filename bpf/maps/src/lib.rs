@@ -21,6 +21,7 @@
 //!    └─► NODES                        tunnel endpoint of another node
 //!
 //! EXEMPTIONS, NODE_ADDRESSES   ports that no host policy closes; nodes that have such a policy
+//! ENCRYPTED                    nodes and pod CIDRs that get no plain packets
 //! FAULT_TARGETS, FAULTS        faults of drills, at the interfaces to other nodes
 //!
 //! METRICS     packets and bytes by drop reason and direction
@@ -38,6 +39,7 @@
 
 mod address;
 mod connection;
+mod encryption;
 mod endpoint;
 mod event;
 mod fault;
@@ -64,6 +66,7 @@ pub use address::{Address, IPV4_PREFIX_BITS};
 pub use connection::{
     CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey, ConnectionState,
 };
+pub use encryption::{ENCRYPTED_LEN, KEY_CHECK_PORT, WIREGUARD_MARK, WIREGUARD_PORT};
 pub use endpoint::Endpoint;
 pub use event::{Event, EventBudget, EventControl, EventKind, SocketEvent, SocketPoint, TracePoint};
 pub use fault::{FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, HeldPacket};

@@ -86,6 +86,8 @@ reasons! {
     FORBIDDEN_SOURCE = 177, "Denied by LB src range check";
     /// A policy rule denies the packet.
     POLICY_DENIED_BY_DENYLIST = 181, "Policy denied by denylist";
+    /// A plain packet from or to a node whose traffic has to be encrypted, or to an unknown pod of its cluster.
+    UNENCRYPTED = 195, "Traffic is unencrypted";
     /// The time to live or hop limit has run out.
     TTL_EXCEEDED = 196, "TTL exceeded";
     /// A pod sends more DNS queries than its share of the proxy.

@@ -1,6 +1,7 @@
 //! The programs: one module for each place where the kernel calls them, and for their further steps.
 
 pub mod binds;
+pub mod encryption;
 pub mod external_services;
 pub mod faults;
 pub mod host;

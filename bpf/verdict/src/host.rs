@@ -2,7 +2,7 @@
 //!
 //! Without this traffic, the node could not learn that a wrong policy was deleted.
 
-use landbridge_bpf_maps::{Direction, Exemption, NodeAddress, identity};
+use landbridge_bpf_maps::{Direction, Exemption, KEY_CHECK_PORT, NodeAddress, WIREGUARD_PORT, identity};
 
 use crate::conntrack::is_syn;
 use crate::masquerade::{MasqueradeMappings, forget_mapping, has_mapping};
@@ -14,7 +14,8 @@ const IGMP: u8 = 2;
 /// Whether a packet passes in any case, and needs no tracked connection. `peer` is the identity of the other side.
 ///
 /// - ICMP errors, which path MTU discovery needs. The kernel compares them with its sockets.
-/// - Between nodes: tunnels, and ICMP for probes.
+/// - Between nodes: tunnels, ICMP for probes, and the check of keys.
+/// - WireGuard, with any address because of NAT. It answers only nodes that it knows.
 /// - DHCP (RFC 2131, RFC 8415) and IGMP, or the node would lose its address.
 #[inline(always)]
 pub fn always_passes(flow: &Flow, direction: Direction, peer: u32, tunnel_port: u32) -> bool {
@@ -22,9 +23,13 @@ pub fn always_passes(flow: &Flow, direction: Direction, peer: u32, tunnel_port: 
     let is_node = peer == identity::REMOTE_NODE;
     match flow.policy_protocol {
         protocol::ICMP | protocol::ICMP6 => is_node || flow.is_error(),
-        protocol::UDP if is_node && u32::from(ports[1]) == tunnel_port => true,
-        protocol::UDP if matches!(direction, Direction::Ingress) => matches!(ports, [67, 68] | [547, 546]),
-        protocol::UDP => matches!(ports, [68, 67] | [546, 547]),
+        protocol::UDP if is_node && (u32::from(ports[1]) == tunnel_port || ports[1] == KEY_CHECK_PORT) => {
+            true
+        }
+        protocol::UDP if matches!(direction, Direction::Ingress) => {
+            matches!(ports, [67, 68] | [547, 546] | [_, WIREGUARD_PORT])
+        }
+        protocol::UDP => matches!(ports, [68, 67] | [546, 547] | [WIREGUARD_PORT, _]),
         other => other == IGMP,
     }
 }

@@ -30,6 +30,7 @@ pub mod admission;
 pub mod budget;
 pub mod connection_table;
 pub mod conntrack;
+pub mod encryption;
 pub mod fault;
 pub mod flow_cache;
 pub mod fragment;

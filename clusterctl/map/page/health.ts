@@ -15,6 +15,21 @@ export function badLinks({ cluster, links }: ClusterStatus): string[] {
     });
 }
 
+/** Which paths to other clusters are encrypted, in a word and for each of them. Null without any. */
+export function encryption({ cluster, links }: ClusterStatus): { text: string; details: string } | null {
+  const toOthers = links.filter((link) => link.cluster !== cluster);
+  const shown = toOthers.length > 0 ? toOthers : links.filter((link) => link.encryption === "on");
+  if (shown.length === 0) return null;
+  const encrypted = shown.filter((link) => link.encryption === "on").length;
+  const details = links.map(({ cluster: to, encryption: state, wireguard }) => {
+    const how = state === "on" ? `WireGuard (${wireguard.join(", ") || "no device"})` : "not encrypted";
+    return `${to === cluster ? "within" : "to"} ${to}: ${how}`;
+  });
+  const kinds = [...new Set(shown.flatMap((link) => link.wireguard))].join(", ") || "no device";
+  const text = encrypted === 0 ? "not encrypted" : `${encrypted < shown.length ? "partly " : ""}encrypted (${kinds})`;
+  return { text, details: details.join("\n") };
+}
+
 /** Whether the whole cluster is drained. */
 export function isDrained({ cluster, drains }: ClusterStatus): boolean {
   return drains.some((drain) => drain.cluster === cluster && !drain.node && !drain.service && drain.target === 0);

@@ -1,7 +1,7 @@
 import type { Node, NodeProps } from "@xyflow/react";
 import { memo } from "react";
 import { plural } from "./format.ts";
-import { badLinks, isDrained } from "./health.ts";
+import { badLinks, encryption, isDrained } from "./health.ts";
 import type { Cluster } from "./mesh.ts";
 
 export type LaneNode = Node<{ name: string; cluster: Cluster | null }, "lane">;
@@ -21,11 +21,17 @@ export function health({ status, unreachable }: Cluster): { text: string; isGood
 
 export const LaneView = memo(({ data: { name, cluster } }: NodeProps<LaneNode>) => {
   const state = cluster && health(cluster);
+  const paths = cluster?.status && encryption(cluster.status);
   return (
     <section className="lane" data-bad={state?.isGood === false || undefined} aria-label={`cluster ${name}`}>
       <header>
         <b>{name || "Outside of the mesh"}</b>
         {cluster?.status && isDrained(cluster.status) && <span className="tag">drained</span>}
+        {paths && (
+          <span className="muted" title={paths.details}>
+            {paths.text}
+          </span>
+        )}
         {state && (
           <span className={state.isGood ? "muted" : "bad"}>
             {state.isGood ? "● " : "▲ "}

@@ -42,8 +42,21 @@ export type ClusterStatus = {
   drains: { cluster: string; node: string; service: string; share: number; target: number }[];
   failovers: Failover[];
   /** The paths from the nodes of this cluster to those of each other one. */
-  links: { cluster: string; paths: number; unreachable: number; lossy: number; slow: number; lossPercent: number }[];
+  links: ClusterLink[];
   serviceHealth: ServiceHealth[];
+};
+
+export type ClusterLink = {
+  cluster: string;
+  paths: number;
+  unreachable: number;
+  lossy: number;
+  slow: number;
+  lossPercent: number;
+  /** "off", "on" or "partly". */
+  encryption: string;
+  /** "kernel", "user space", or both. */
+  wireguard: string[];
 };
 
 /** The TCP connections of a cluster's clients to a service, in the last ten seconds. */

@@ -10,6 +10,7 @@
 //! The next preflight reports this. A connection that another user confirmed meanwhile is not undone.
 
 mod api;
+mod encryption;
 mod preflight;
 mod verify;
 
@@ -27,6 +28,7 @@ use landbridge_output::{Mark, eprintln, escaped, print_line};
 use tokio::time::{Instant as Deadline, sleep};
 
 use self::api::{Api, Invited};
+pub(crate) use self::encryption::Encryption;
 use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
 use crate::commands::node_cidrs::listed;
@@ -45,6 +47,8 @@ const MAX_TIMEOUT: Duration = Duration::from_mins(30);
 /// The clusters exchange certificates and read each other's records. The command succeeds once all nodes have
 /// the records of the other cluster and packets have passed between all nodes. It lists nodes that are down,
 /// and leaves them out. If a step fails, both clusters are left unchanged. Nothing restarts.
+///
+/// The nodes encrypt their traffic with WireGuard, at UDP port 51871. That also works across NAT.
 ///
 /// For clusters that are connected already, it renews the certificates, the addresses of the stores and the pod CIDRs. Only
 /// `clusterctl node-cidrs` changes where they may have nodes.
@@ -66,6 +70,9 @@ pub(crate) struct Connect {
     /// first false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     share_flows: Option<bool>,
+    /// Whether the traffic between the clusters is encrypted. A switch breaks no connection [default: unchanged, at first on]
+    #[arg(long, value_name = "MODE")]
+    encryption: Option<Encryption>,
     /// Check that the clusters can be connected, without changes
     #[arg(long)]
     dry_run: bool,
@@ -80,6 +87,9 @@ Examples:
 
   # Connect each of three clusters to the two others
   clusterctl connect a b c
+
+  # Save the CPU time for encryption, in a private network
+  clusterctl connect a b --encryption off
 
   # Connect a cluster that is not in the configuration
   clusterctl connect a unix:///run/landbridge/b.sock";
@@ -111,14 +121,15 @@ impl Connect {
         let (near, far) = tokio::try_join!(Cluster::open(near.clone()), Cluster::open(far.clone()))?;
         let (near, far) = (Side::describe(Api::Admin(near.into())), Side::describe(Api::Admin(far.into())));
         let (near, far) = tokio::try_join!(near, far)?;
-        let Self { share_flows, dry_run, .. } = *self;
-        connect(near, far, Options { timeout: *self.timeout, share_flows, dry_run }).await
+        let Self { share_flows, encryption, dry_run, .. } = *self;
+        connect(near, far, Options { timeout: *self.timeout, share_flows, encryption, dry_run }).await
     }
 }
 
 /// Settings of `clusterctl join`.
 pub(crate) struct JoinOptions {
     pub(crate) timeout: Duration,
+    pub(crate) encryption: Encryption,
     pub(crate) dry_run: bool,
 }
 
@@ -126,7 +137,7 @@ pub(crate) struct JoinOptions {
 pub(crate) async fn join(
     context: ClusterContext,
     token: &str,
-    JoinOptions { timeout, dry_run }: JoinOptions,
+    JoinOptions { timeout, encryption, dry_run }: JoinOptions,
 ) -> anyhow::Result<()> {
     let own = Cluster::open(context).await?;
     let near = Side::describe(Api::Admin(own.clone().into())).await?;
@@ -139,7 +150,7 @@ pub(crate) async fn join(
         );
     }
     // The invite ends with the confirmation of the other cluster, which comes last.
-    connect(near, far, Options { timeout, share_flows: None, dry_run }).await
+    connect(near, far, Options { timeout, share_flows: None, encryption: Some(encryption), dry_run }).await
 }
 
 pub(crate) fn parse_timeout(text: &str) -> Result<humantime::Duration, String> {
@@ -155,7 +166,16 @@ pub(crate) fn parse_timeout(text: &str) -> Result<humantime::Duration, String> {
 struct Options {
     timeout: Duration,
     share_flows: Option<bool>,
+    /// `None` leaves connected clusters as they are.
+    encryption: Option<Encryption>,
     dry_run: bool,
+}
+
+#[derive(Default)]
+struct PeerChange {
+    certificate: String,
+    confirm_within: Duration,
+    encrypt: bool,
 }
 
 /// One of the two clusters.
@@ -174,12 +194,14 @@ impl fmt::Display for Side {
     }
 }
 
-async fn connect(mut near: Side, mut far: Side, options: Options) -> anyhow::Result<()> {
+async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow::Result<()> {
     let start = Instant::now();
     print_line("Preflight")?;
     let is_connected = preflight::check(&near.description, &far.description)?;
-    let of_far = near.add_peer(&far.description, String::new(), None).await?.node_cidrs;
-    let of_near = far.add_peer(&near.description, String::new(), None).await?.node_cidrs;
+    options.encryption = options.encryption.or((!is_connected).then_some(Encryption::On));
+    preflight::check_encryption([&near.description, &far.description], options.encryption)?;
+    let of_far = near.add_peer(&far.description, None).await?.node_cidrs;
+    let of_near = far.add_peer(&near.description, None).await?.node_cidrs;
     let (a, b) = (&near.description, &far.description);
     print_success(format_args!(
         "clusters {near} (ID {}) and {far} (ID {}), in a mesh of up to {} clusters",
@@ -201,6 +223,9 @@ async fn connect(mut near: Side, mut far: Side, options: Options) -> anyhow::Res
         return print_line(format_args!("clusters {near} and {far} can be connected; nothing was changed"));
     }
 
+    if let Some(target) = options.encryption.filter(|_| is_connected) {
+        encryption::switch([&near, &far], target, options.timeout).await?;
+    }
     let outcome = tokio::select! {
         outcome = change_both(&mut near, &mut far, options, is_connected) => outcome,
         signal = tokio::signal::ctrl_c() => Err(signal.map_or_else(Into::into, |()| anyhow!("interrupted"))),
@@ -219,7 +244,7 @@ async fn connect(mut near: Side, mut far: Side, options: Options) -> anyhow::Res
 async fn change_both(
     near: &mut Side,
     far: &mut Side,
-    Options { timeout, share_flows, .. }: Options,
+    Options { timeout, share_flows, encryption, .. }: Options,
     is_connected: bool,
 ) -> anyhow::Result<()> {
     print_line("Certificates")?;
@@ -234,9 +259,12 @@ async fn change_both(
     }
     print_line("Peers")?;
     let confirm_within = timeout + CONFIRM_MARGIN;
+    let change = |certificate| {
+        Some(PeerChange { certificate, confirm_within, encrypt: encryption == Some(Encryption::On) })
+    };
     let (a, b) = (near.description.clone(), far.description.clone());
-    let revision_near = near.add_peer(&b, for_near, Some(confirm_within)).await?.revision;
-    let revision_far = far.add_peer(&a, for_far, Some(confirm_within)).await?.revision;
+    let revision_near = near.add_peer(&b, change(for_near)).await?.revision;
+    let revision_far = far.add_peer(&a, change(for_far)).await?.revision;
     print_success(format_args!(
         "{near} has the peer {far} (revision {revision_near}), {far} has the peer {near} (revision {revision_far})"
     ))?;
@@ -245,6 +273,14 @@ async fn change_both(
     let proof = wait_until_verified(near, far, Deadline::now() + timeout).await?;
     print_success(format_args!("all nodes have the records of the other cluster: {}", proof.records))?;
     print_success(format_args!("all {} paths between nodes work: {}", proof.paths, proof.round_trips))?;
+    if proof.wireguard.is_empty() {
+        print_line("  - the traffic is not encrypted")?;
+    } else {
+        print_success(format_args!(
+            "the traffic is encrypted with WireGuard ({})",
+            proof.wireguard.join(" and ")
+        ))?;
+    }
     if !proof.missing_nodes.is_empty() {
         let nodes = escaped(&proof.missing_nodes.join(", "));
         print_line(format_args!("  - left out, because their agents do not report: {nodes}"))?;
@@ -272,27 +308,27 @@ async fn wait_until_old_reports_are_gone(near: &Side, far: &Side, deadline: Dead
     }
 }
 
-async fn wait_until_verified(
-    near: &mut Side,
-    far: &mut Side,
+async fn wait_until_verified(near: &Side, far: &Side, deadline: Deadline) -> anyhow::Result<verify::Proof> {
+    let verified = wait_for([near, far], deadline, verify::verify).await;
+    verified.map_err(|missing| {
+        anyhow!("timed out connecting {near} and {far}: {}", verify::with_advice(&missing))
+    })
+}
+
+/// Waits until `check` accepts the status of both clusters. Returns its last error at the deadline.
+async fn wait_for<T>(
+    [near, far]: [&Side; 2],
     deadline: Deadline,
-) -> anyhow::Result<verify::Proof> {
+    check: impl Fn([&GetStatusResponse; 2]) -> Result<T, Vec<String>>,
+) -> Result<T, Vec<String>> {
     loop {
         let verified = match tokio::try_join!(near.status(), far.status()) {
-            Ok((at_near, at_far)) => verify::verify([&at_near, &at_far]),
+            Ok((at_near, at_far)) => check([&at_near, &at_far]),
             // One slow response is no reason to undo everything.
             Err(error) => Err(vec![format!("{error:#}")]),
         };
-        let missing = match verified {
-            Ok(proof) => return Ok(proof),
-            Err(missing) => missing,
-        };
-        if Deadline::now() >= deadline {
-            bail!(
-                "timed out connecting {near} and {far}: {}; {}",
-                missing.join("; "),
-                verify::advice(&missing)
-            );
+        if verified.is_ok() || Deadline::now() >= deadline {
+            return verified;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -353,19 +389,20 @@ impl Side {
         Ok(signed.map_err(|status| signer.api.error(&status))?.certificate)
     }
 
-    /// Adds a peer. Without `confirm_within`, only checks that this is possible.
+    /// Adds a peer. Without a change, only checks that this is possible.
     async fn add_peer(
-        &mut self,
+        &self,
         peer: &DescribeClusterResponse,
-        certificate: String,
-        confirm_within: Option<Duration>,
+        change: Option<PeerChange>,
     ) -> anyhow::Result<AddPeerResponse> {
-        let seconds = confirm_within.unwrap_or_default().as_secs();
+        let dry_run = change.is_none();
+        let PeerChange { certificate, confirm_within, encrypt } = change.unwrap_or_default();
         let request = AddPeerRequest {
             peer: Some(peer.clone()),
             certificate,
-            confirm_within_seconds: seconds.try_into().context("the timeout is too long")?,
-            dry_run: confirm_within.is_none(),
+            confirm_within_seconds: confirm_within.as_secs().try_into().context("the timeout is too long")?,
+            dry_run,
+            encrypt,
         };
         let added = self.api.add_peer(request).await;
         added.map_err(|status| self.api.error(&status))

@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{anyhow, bail};
 use clap::{Args, Subcommand};
 use futures_util::future::{join_all, try_join_all};
+use landbridge_api::admin::GetStatusRequest;
 use landbridge_output::{API_VERSION, Format, Mark, eprintln, escaped, print_line};
 use serde::Serialize;
 use tokio::time::Instant;
@@ -22,7 +23,7 @@ use tokio::time::Instant;
 use self::plan::{Check, Kind};
 use self::workload::Workload;
 use crate::client::contexts::Contexts;
-use crate::client::mesh::Mesh;
+use crate::client::mesh::{Member, Mesh};
 use crate::terminal::completion::clusters;
 use crate::terminal::signals::Signals;
 use crate::{PARTIAL, PROBLEMS, runtime};
@@ -53,7 +54,7 @@ enum Command {
     Probe,
 }
 
-/// Check pods, services, node ports, DNS, policies and large packets, within and between clusters
+/// Check pods, services, node ports, DNS, policies, large packets and encryption, within and between clusters
 ///
 /// It starts a few pods in a new namespace of each cluster, and deletes it again, also after Ctrl-C. The pods use the image of the
 /// agents, and need no privileges. Connected clusters are also tested with each other. It needs Kubernetes.
@@ -153,7 +154,7 @@ impl Test {
         let mut signals = Signals::new()?;
         eprintln!("starting pods in the namespace {namespace}");
         let outcomes = tokio::select! {
-            outcomes = self.test(&workloads) => outcomes,
+            outcomes = self.test(&mesh, &workloads) => outcomes,
             () = signals.next() => Err(anyhow!("interrupted")),
         };
         let mut is_complete = mesh.unreachable.is_empty();
@@ -172,7 +173,7 @@ impl Test {
         })
     }
 
-    async fn test(&self, workloads: &[Workload]) -> anyhow::Result<Vec<Outcome>> {
+    async fn test(&self, mesh: &Mesh, workloads: &[Workload]) -> anyhow::Result<Vec<Outcome>> {
         let (deadline, selector) = (Instant::now() + *self.timeout, self.node_selector.as_deref());
         let started = workloads.iter().map(|workload| workload.start(self.nodes.into(), selector, deadline));
         let clusters = try_join_all(started).await?;
@@ -182,10 +183,23 @@ impl Test {
             .flat_map(|(workload, cluster)| cluster.pods.iter().map(move |pod| (workload, cluster, pod)));
         let outcomes = try_join_all(pods.map(async |(workload, cluster, pod)| {
             let checks = plan::checks(&clusters, cluster, pod);
-            let errors = workload.probe(&pod.name, checks.iter().map(|check| &check.probe).collect()).await?;
+            let errors = workload
+                .probe(&pod.name, checks.iter().filter_map(|check| check.probe.as_ref()).collect())
+                .await?;
             anyhow::Ok(checks.into_iter().zip(errors).map(|(check, error)| Outcome { check, error }))
         }));
-        Ok(outcomes.await?.into_iter().flatten().collect())
+        let mut outcomes: Vec<_> = outcomes.await?.into_iter().flatten().collect();
+        for Member { cluster, .. } in &mesh.members {
+            let status = cluster
+                .api
+                .clone()
+                .get_status(GetStatusRequest { without_paths: false, without_services: true })
+                .await;
+            let status = status.map_err(|status| cluster.error(&status))?.into_inner();
+            outcomes
+                .extend(plan::encryption(&status).into_iter().map(|(check, error)| Outcome { check, error }));
+        }
+        Ok(outcomes)
     }
 }
 
@@ -205,7 +219,8 @@ fn summary(outcomes: &[Outcome]) -> String {
         let mark = if failed.is_empty() { Mark::Good } else { Mark::Bad };
         lines.push(format!("  {mark} {}: {} of {}", kind.title(), all.len() - failed.len(), all.len()));
         for (Check { from, to, probe, .. }, error) in failed.iter().take(SHOWN_FAILURES) {
-            lines.push(escaped(&format!("      {from} to {to} ({}): {error}", probe.target())));
+            let target = probe.as_ref().map(|probe| format!(" ({})", probe.target())).unwrap_or_default();
+            lines.push(escaped(&format!("      {from} to {to}{target}: {error}")));
         }
         lines.extend((!failed.is_empty()).then(|| format!("      hint: {}", kind.hint())));
     }

@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
 use crate::commands::certs::seconds_since_1970;
-use crate::commands::connect::{JoinOptions, join};
+use crate::commands::connect::{Encryption, JoinOptions, join};
 use crate::runtime;
 use crate::terminal::cells::{in_cluster, time_left};
 use crate::terminal::completion::clusters;
@@ -68,6 +68,9 @@ pub(crate) struct Join {
     /// Longest time until all nodes are connected, at most 30m
     #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = crate::commands::connect::parse_timeout)]
     timeout: humantime::Duration,
+    /// Whether the traffic between the clusters is encrypted
+    #[arg(long, default_value = "on", value_name = "MODE")]
+    encryption: Encryption,
     /// Check that the clusters can be connected, without changes
     #[arg(long)]
     dry_run: bool,
@@ -166,7 +169,8 @@ impl Join {
             fs::read_to_string(&self.token)
         };
         let token = token.with_context(|| format!("cannot read the invite {file}"))?;
-        let options = JoinOptions { timeout: *self.timeout, dry_run: self.dry_run };
+        let options =
+            JoinOptions { timeout: *self.timeout, encryption: self.encryption, dry_run: self.dry_run };
         runtime()?.block_on(join(context, &token, options))
     }
 }

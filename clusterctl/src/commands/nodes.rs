@@ -30,7 +30,7 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     let mut nodes = Listing::new(
         "NodeList",
         &["CLUSTER", "NODE", "STATUS", "PODS", "REACHABLE NODES", "MAX RTT", "MAX LOSS"],
-        &["AVOIDED NODES", "ADDRESS", "POD CIDR", "PROXY", "DROPPED PACKETS"],
+        &["AVOIDED NODES", "ADDRESS", "POD CIDR", "PROXY", "WIREGUARD", "DROPPED PACKETS"],
     );
     for cluster in &answers.clusters {
         for node in &cluster.nodes {
@@ -81,6 +81,7 @@ fn cells(cluster: &GetStatusResponse, node: &NodeStatus) -> Vec<String> {
         escaped(&node.address),
         escaped(&node.pod_cidr),
         escaped(&node.proxy),
+        if node.wireguard.is_empty() { "-".to_owned() } else { escaped(&node.wireguard) },
         list(drops),
     ]
 }

@@ -6,7 +6,7 @@ use clap::Args;
 use landbridge_api::admin::{GetStatusResponse, PeerStatus};
 use landbridge_output::{Listing, Tone, escaped};
 
-use crate::terminal::cells::{ago, in_cluster, millis};
+use crate::terminal::cells::{ago, encryption, in_cluster, millis};
 use crate::terminal::reading::{Answers, Reading, SUMMARY};
 
 /// List the connections between clusters
@@ -29,7 +29,7 @@ impl Peers {
 pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     let mut peers = Listing::new(
         "PeerList",
-        &["CLUSTER", "PEER", "STATUS", "LAG", "LAST SEEN", "RTT"],
+        &["CLUSTER", "PEER", "STATUS", "LAG", "LAST SEEN", "RTT", "ENCRYPTION"],
         &["NODES", "ADDRESSES", "SERVICES", "REFUSED RECORDS", "NODE CIDRS"],
     );
     for cluster in &answers.clusters {
@@ -57,6 +57,11 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
         if peer.revision == 0 { "-".to_owned() } else { lag },
         if peer.revision == 0 { "never".to_owned() } else { ago(peer.heard_millis_ago) },
         millis(peer.round_trip_micros),
+        match (peer.encryption.as_str(), cluster.links.iter().find(|link| link.cluster == peer.name)) {
+            ("prepared", _) => Tone::Bad.paint("switching"),
+            (mode, None) => escaped(mode),
+            (_, link) => encryption(link.into_iter()),
+        },
         peer.nodes.to_string(),
         peer.addresses.to_string(),
         peer.services.to_string(),

@@ -10,12 +10,11 @@ use landbridge_output::{Mark, escaped, print_line};
 use crate::client::admin::Cluster;
 use crate::client::contexts::Contexts;
 use crate::runtime;
+use crate::terminal::cells::first_few;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Agents that run have the new CA after this time.
 const FORCE_AFTER: Duration = Duration::from_mins(5);
-/// Others are only counted.
-const MAX_NAMED: usize = 5;
 
 /// Replace the CA of a cluster, without an interruption
 ///
@@ -64,7 +63,7 @@ impl ReplaceCa {
                     break;
                 }
                 if waiting_for != printed {
-                    print_line(format_args!("  waiting for {}", escaped(&list(&waiting_for))))?;
+                    print_line(format_args!("  waiting for {}", escaped(&first_few(&waiting_for))))?;
                     printed = waiting_for;
                 }
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -78,13 +77,5 @@ impl ReplaceCa {
             print_line(format_args!("{} {result}", Mark::Good))?;
             Ok(ExitCode::SUCCESS)
         })
-    }
-}
-
-fn list(names: &[String]) -> String {
-    let named = names[..names.len().min(MAX_NAMED)].join(", ");
-    match names.len().saturating_sub(MAX_NAMED) {
-        0 => named,
-        others => format!("{named} and {others} more"),
     }
 }

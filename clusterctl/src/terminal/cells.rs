@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::jiff::Timestamp;
-use landbridge_output::escaped;
+use landbridge_api::admin::LinkStatus;
+use landbridge_output::{Tone, escaped};
 use serde::Serialize;
 
 /// An item of a list, with the name of its cluster.
@@ -55,4 +56,30 @@ pub(crate) fn names(names: &BTreeSet<String>) -> String {
         return format!("{} clusters", names.len());
     }
     list(names.iter().map(|name| escaped(name)))
+}
+
+/// Joins the first names with commas, and counts the others.
+pub(crate) fn first_few(names: &[String]) -> String {
+    const MAX: usize = 5;
+    let named = names[..names.len().min(MAX)].join(", ");
+    match names.len().saturating_sub(MAX) {
+        0 => named,
+        others => format!("{named} and {others} more"),
+    }
+}
+
+/// Says whether the paths of some links are encrypted, and by which kinds of devices.
+pub(crate) fn encryption<'a>(links: impl Iterator<Item = &'a LinkStatus>) -> String {
+    let (mut states, mut kinds) = (BTreeSet::new(), BTreeSet::new());
+    for link in links {
+        states.insert(if link.encryption.is_empty() { "off" } else { &link.encryption });
+        kinds.extend(link.wireguard.iter().map(|kind| escaped(kind)));
+    }
+    match Vec::from_iter(states)[..] {
+        [] => "-".to_owned(),
+        ["off"] => "off".to_owned(),
+        ["on"] if kinds.is_empty() => Tone::Bad.paint("WireGuard (no device)"),
+        ["on"] => format!("WireGuard ({})", list(kinds.into_iter())),
+        _ => Tone::Bad.paint("on some nodes"),
+    }
 }

@@ -35,6 +35,14 @@ groups:
           summary: Paths from cluster {{ $labels.cluster }} to cluster {{ $labels.to_cluster }} are lossy or slow
           command: clusterctl status
           runbook: docs/alerts.md#landbridgepathdegraded
+      - alert: LandbridgeHandshakeOld
+        expr: max by (cluster, to_cluster) (landbridge_agent_wireguard_handshake_age_seconds) > 180
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A node of cluster {{ $labels.cluster }} has no WireGuard session with a node of cluster {{ $labels.to_cluster }}
+          command: clusterctl status
+          runbook: docs/alerts.md#landbridgehandshakeold
       - alert: LandbridgeServiceErrors
         expr: max by (cluster, called_service) (landbridge_agent_service_failing) > 0
         for: 1m

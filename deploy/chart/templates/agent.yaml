@@ -78,6 +78,7 @@ spec:
             {{- else }}
             - {name: LANDBRIDGE_AGENT_UPLINK, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- end }}
+            - {name: LANDBRIDGE_AGENT_KEY_LIFETIME, value: {{ quote .Values.encryption.keyLifetime }}}
             - {name: LANDBRIDGE_AGENT_MAX_ROUND_TRIP, value: {{ quote .Values.maxRoundTrip }}}
             {{- with .Values.MTU }}
             - {name: LANDBRIDGE_AGENT_MTU, value: {{ quote . }}}
@@ -137,7 +138,7 @@ spec:
         - {name: run, hostPath: {path: /run/landbridge, type: DirectoryOrCreate}}
         - {name: lib, hostPath: {path: /var/lib/landbridge/agent, type: DirectoryOrCreate}}
         - {name: network-namespaces, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
-        # For drills that delay packets. With the folder, the agent also starts on a node without /dev/net/tun.
+        # For drills that delay packets, and WireGuard in user space. With the folder, the agent also starts on a node without /dev/net/tun.
         - {name: tun, hostPath: {path: /dev/net, type: DirectoryOrCreate}}
         # The apiserver creates it when it has started. Until then, this pod waits.
         - {name: ca, configMap: {name: landbridge-ca-certificate}}

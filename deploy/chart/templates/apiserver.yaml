@@ -146,6 +146,10 @@ spec:
               {{- with .Values.ipam.operator }}
               value: {{ concat .clusterPoolIPv4PodCIDRList .clusterPoolIPv6PodCIDRList | join "," | quote }}
               {{- end }}
+            {{- if .Values.clustermesh.apiserver.publicURLs }}
+            - {name: LANDBRIDGE_APISERVER_PUBLIC_URL, value: {{ join "," .Values.clustermesh.apiserver.publicURLs | quote }}}
+            {{- end }}
+            - {name: LANDBRIDGE_APISERVER_ENCRYPTION, value: {{ .Values.encryption.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_EXTERNAL_IPS, value: {{ .Values.externalIPs.enabled | quote }}}
             {{- if .Values.externalIPs.cidrs }}
             - {name: LANDBRIDGE_APISERVER_EXTERNAL_IP_CIDR, value: {{ join "," .Values.externalIPs.cidrs | quote }}}

@@ -16,6 +16,7 @@ spec:
   template:
     metadata:
       labels: {app.kubernetes.io/name: landbridge-proxy, app.kubernetes.io/part-of: landbridge}
+      annotations: {kubectl.kubernetes.io/default-container: proxy}
     spec:
       automountServiceAccountToken: false
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
@@ -49,6 +50,20 @@ spec:
               add: [NET_RAW, SYS_ADMIN]
           volumeMounts:
             - {name: run, mountPath: /run/landbridge/proxy}
+        # Encrypts on nodes whose kernel has no WireGuard, and is idle on others. The agent gives it an interface and a socket.
+        - name: wireguard
+          image: {{ include "landbridge.image" . | quote }}
+          imagePullPolicy: {{ toJson .Values.image.pullPolicy }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          command: [/usr/bin/landbridge-wireguard, --supervised]
+          resources: {{ toJson .Values.encryption.userSpaceResources }}
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: wireguard, mountPath: /run/landbridge/wireguard}
       volumes:
+        - {name: wireguard, hostPath: {path: /run/landbridge/wireguard, type: DirectoryOrCreate}}
         - {name: run, hostPath: {path: /run/landbridge/proxy, type: DirectoryOrCreate}}
 {{- end }}

@@ -21,6 +21,8 @@
 //! landbridge/local/policies/<namespace>/<policy>   Policy          allowed and denied traffic
 //! landbridge/local/service-cidrs                   ServiceCidrs    CIDRs of the cluster IPs
 //! landbridge/local/revoked-keys/<user>/<hash>      empty           a ClientKey that no server accepts
+//! landbridge/local/node-keys/<node>                NodeKeys        public keys for WireGuard, from the node's agent
+//! landbridge/local/retired-keys                    RetiredKeys     those that nodes have to replace
 //! landbridge/health/<node>/report                  NodeReport      state of a node; has a lease
 //! landbridge/health/<node>/certificate             text            renewed certificate of the agent
 //! landbridge/config/peers/<cluster>                Peer            a cluster that this one reads
@@ -42,6 +44,7 @@
 //! damaged store, and decoding returns a [`RecordError`].
 
 mod config;
+mod encryption;
 mod health;
 mod json_text;
 mod key;
@@ -54,10 +57,13 @@ pub use config::{
     node_port_key, node_port_prefix, peer_key_key, peer_keys_prefix, pod_cidr_key, pod_cidr_prefix,
     requested_peer_key_key, requested_peer_keys_prefix, service_address_key, service_address_prefix,
 };
+pub use encryption::{
+    ClusterEncryption, EncryptionMode, InvalidPublicKey, NodeKeys, PublicKey, RetiredKeys, WIREGUARD_PORT,
+};
 pub use health::{
-    AppliedDrains, ConnectErrors, DrainedConnections, DropCount, Ejection, EjectionCause, FailoverReport,
-    MapUsage, NodeReport, PathCounts, PathFault, PathReport, ProxyState, ServiceReport, Validity,
-    agent_certificate_key,
+    AppliedDrains, ConnectErrors, DrainedConnections, DropCount, Ejection, EjectionCause, EncryptedPaths,
+    EncryptionReport, FailoverReport, MapUsage, NodeReport, PathCounts, PathFault, PathReport, ProxyState,
+    ServiceReport, Validity, WireGuardKind, agent_certificate_key,
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{

@@ -43,19 +43,21 @@ pub use cilium::{
 pub use cluster::{ClusterId, ClusterName, InvalidClusterId, InvalidClusterName, MaxClusters, Origin};
 pub use excerpt::Excerpt;
 pub use landbridge::{
-    Affinity, AppliedDrains, Area, BalanceAlgorithm, ClientKey, ClientTraffic, ClientView, ConnectErrors,
-    DnsPattern, DnsRule, DrainNote, DrainedConnections, DrainedPart, Drains, DropCount, Ejection,
-    EjectionCause, Entity, ExternalAccess, Failover, FailoverReport, FlowRelay, Grantee, HostPort, IcmpType,
-    InvalidDnsPattern, Invite, LabelExpression, LabelKey, LabelOperator, LandbridgeKey, LandbridgeRecord,
-    LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MapUsage, NODE_PORTS,
+    Affinity, AppliedDrains, Area, BalanceAlgorithm, ClientKey, ClientTraffic, ClientView, ClusterEncryption,
+    ConnectErrors, DnsPattern, DnsRule, DrainNote, DrainedConnections, DrainedPart, Drains, DropCount,
+    Ejection, EjectionCause, EncryptedPaths, EncryptionMode, EncryptionReport, Entity, ExternalAccess,
+    Failover, FailoverReport, FlowRelay, Grantee, HostPort, IcmpType, InvalidDnsPattern, InvalidPublicKey,
+    Invite, LabelExpression, LabelKey, LabelOperator, LandbridgeKey, LandbridgeRecord, LoadBalancing,
+    LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MapUsage, NODE_PORTS, NodeKeys,
     NodeReport, PUBLISHER_LOCK, PassiveHealth, PathCounts, PathFault, PathReport, Peer, PeerReference,
-    Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Proposal, ProxyState, Ramp, RateLimits, Selector,
-    ServiceCidrs, ServiceName, ServiceReport, SharedFacts, StoreEndpoints, TopologyHints, TrafficPolicy,
-    TrafficRecords, Validity, WantedLabels, agent_certificate_key, certificate_authority_key,
-    certificate_request_key, count_backends, is_local_traffic_key, load_balancer_ips_key,
-    load_balancer_ips_prefix, node_port_key, node_port_prefix, peer_key_key, peer_keys_prefix, pod_cidr_key,
-    pod_cidr_prefix, requested_peer_key_key, requested_peer_keys_prefix, service_address_key,
-    service_address_prefix, signed_certificate_key, stopped_fault_key, used_ca_key,
+    Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Proposal, ProxyState, PublicKey, Ramp, RateLimits,
+    RetiredKeys, Selector, ServiceCidrs, ServiceName, ServiceReport, SharedFacts, StoreEndpoints,
+    TopologyHints, TrafficPolicy, TrafficRecords, Validity, WIREGUARD_PORT, WantedLabels, WireGuardKind,
+    agent_certificate_key, certificate_authority_key, certificate_request_key, count_backends,
+    is_local_traffic_key, load_balancer_ips_key, load_balancer_ips_prefix, node_port_key, node_port_prefix,
+    peer_key_key, peer_keys_prefix, pod_cidr_key, pod_cidr_prefix, requested_peer_key_key,
+    requested_peer_keys_prefix, service_address_key, service_address_prefix, signed_certificate_key,
+    stopped_fault_key, used_ca_key,
 };
 pub use name::{InvalidName, NamespacedName, ObjectName};
 pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix};

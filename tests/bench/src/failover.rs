@@ -116,7 +116,7 @@ fn programs(agent: &Path, folder: &Path) -> Result<Programs> {
 }
 
 fn start(programs: &Programs) -> Result<Mesh> {
-    Mesh::start_connected_with(LabName::unique("failover")?, programs.clone())
+    Mesh::start_connected_with(LabName::unique("failover")?, programs.clone(), "off")
 }
 
 /// Starts the clients, and waits until both clusters answer them.

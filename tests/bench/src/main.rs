@@ -8,6 +8,7 @@ mod datapath;
 mod datapath_programs;
 mod dns;
 mod earlier_build;
+mod encryption;
 mod failover;
 mod flows;
 mod kubernetes;
@@ -53,6 +54,7 @@ enum Bench {
     Datapath(datapath::Args),
     DatapathPrograms(datapath_programs::Args),
     Dns(dns::Args),
+    Encryption(encryption::Args),
     Failover(failover::Args),
     Flows(flows::Args),
     Kubernetes(kubernetes::Args),
@@ -94,6 +96,7 @@ fn run(args: Args) -> Result<()> {
         Bench::Datapath(datapath) => datapath.measure()?,
         Bench::DatapathPrograms(programs) => programs.measure()?,
         Bench::Dns(dns) => dns.measure()?,
+        Bench::Encryption(encryption) => encryption.measure()?,
         Bench::Failover(failover) => failover.measure()?,
         Bench::Flows(flows) => flows.measure()?,
         Bench::Load(side) => return side.run(),

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use landbridge_lab::{
-    Condition, Deployment, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs, try_wait_until,
+    Condition, Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs, try_wait_until,
 };
 use serde_json::{Value, json};
 
@@ -61,23 +61,28 @@ impl Mesh {
         let mut spec = LabSpec::new(name).with_clusters(2, 2, PODS_PER_NODE).with_pods(PodWiring::Unwired);
         // Its apiserver has three replicas.
         spec.clusters[0].nodes = 3;
-        Self::start_with(spec, programs, |folder| match manifests {
+        Self::start_with(spec, programs, Default::default(), |folder| match manifests {
             Some(manifests) => Ok(manifests.to_owned()),
             None => manifests::unpack(folder),
         })
     }
 
     /// Starts both clusters in a lab. `unpack` returns the folder with their manifests, and may write them to a new folder.
-    pub(crate) fn start_with(
+    ///
+    /// # Errors
+    /// As [`Mesh::start`].
+    pub fn start_with(
         spec: LabSpec,
         programs: Programs,
+        flags: [Flags<'_>; 2],
         unpack: impl FnOnce(&Path) -> anyhow::Result<PathBuf>,
     ) -> anyhow::Result<Self> {
         let lab = Lab::start(spec)?;
         let manifests = unpack(&lab.data().join("deploy"))?;
         let (a, b) = std::thread::scope(|scope| {
-            let a = scope.spawn(|| Deployment::start(&lab, "a", &programs, &manifests.join("a")));
-            let b = Deployment::start(&lab, "b", &programs, &manifests.join("b"));
+            let a =
+                scope.spawn(|| Deployment::start_with(&lab, "a", &programs, &manifests.join("a"), flags[0]));
+            let b = Deployment::start_with(&lab, "b", &programs, &manifests.join("b"), flags[1]);
             (a.join(), b)
         });
         let (a, b) = (a.map_err(|_| anyhow!("starting cluster a panicked"))??, b?);
@@ -118,16 +123,16 @@ impl Mesh {
     /// # Errors
     /// As [`Mesh::start`], or if `clusterctl connect` fails; with its output and the ends of all logs.
     pub fn start_connected(name: LabName) -> anyhow::Result<Self> {
-        Self::start_connected_with(name, Programs::beside_this()?)
+        Self::start_connected_with(name, Programs::beside_this()?, "on")
     }
 
-    /// [`Mesh::start_connected`] with the programs of another build.
+    /// [`Mesh::start_connected`] with the programs of another build, and a value for `--encryption`.
     ///
     /// # Errors
     /// As [`Mesh::start_connected`].
-    pub fn start_connected_with(name: LabName, programs: Programs) -> anyhow::Result<Self> {
+    pub fn start_connected_with(name: LabName, programs: Programs, encryption: &str) -> anyhow::Result<Self> {
         let mesh = Self::start_build(name, None, programs)?;
-        let output = mesh.clusterctl(&["connect", "a", "b"])?.output()?;
+        let output = mesh.clusterctl(&["connect", "a", "b", "--encryption", encryption])?.output()?;
         let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         ensure!(output.status.success(), "{}\n{}", text.concat(), mesh.log_tails());
         Ok(mesh)

@@ -17,6 +17,8 @@ const SNAP_LEN: u32 = 262_144;
 /// For little-endian files with timestamps in nanoseconds.
 const MAGIC_NANOSECONDS: u32 = 0xa1b2_3c4d;
 const LINKTYPE_ETHERNET: u32 = 1;
+/// Packets without a link layer get such a header, without addresses.
+const ETHERNET_LEN: usize = 14;
 
 /// A running capture. Dropping it ends the capture; only [`Capture::stop`] reports errors.
 #[derive(Debug)]
@@ -80,6 +82,7 @@ fn write_packets(
     file.write_all(&file_header())?;
     let mut buffer = vec![0; SNAP_LEN as usize];
     let mut summary = CaptureSummary::default();
+    let start = if socket.has_no_link_layer()? { ETHERNET_LEN } else { 0 };
     loop {
         let mut events = [PollFd::new(socket, PollFlags::IN), PollFd::new(stop, PollFlags::IN)];
         match poll(&mut events, None) {
@@ -88,8 +91,12 @@ fn write_packets(
         }
         let stopping = events[1].revents().contains(PollFlags::IN);
         loop {
-            match socket.receive(&mut buffer) {
+            match socket.receive(&mut buffer[start..]).map(|len| start + len) {
                 Ok(len) => {
+                    if start > 0 {
+                        let kind = if buffer[start] >> 4 == 4 { [0x08, 0x00] } else { [0x86, 0xdd] };
+                        buffer[start - kind.len()..start].copy_from_slice(&kind);
+                    }
                     file.write_all(&record_header(socket.last_timestamp()?, len))?;
                     file.write_all(&buffer[..len])?;
                     summary.packets += 1;

@@ -45,6 +45,13 @@ pub struct Deployment {
     pods: Vec<RunningPod>,
 }
 
+/// Flags for the programs of a cluster, besides those of the lab.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Flags<'a> {
+    pub agents: &'a [&'a str],
+    pub apiservers: &'a [&'a str],
+}
+
 #[derive(Debug)]
 struct Agent {
     node: Host,
@@ -70,10 +77,10 @@ impl Deployment {
         programs: &Programs,
         manifests: &Path,
     ) -> Result<Self, DeploymentError> {
-        Self::start_with(lab, cluster, programs, manifests, &[])
+        Self::start_with(lab, cluster, programs, manifests, Flags::default())
     }
 
-    /// [`Deployment::start`] with further flags for the agents.
+    /// [`Deployment::start`] with further flags.
     ///
     /// # Errors
     /// As [`Deployment::start`].
@@ -85,7 +92,7 @@ impl Deployment {
         cluster: &str,
         programs: &Programs,
         manifests: &Path,
-        agent_flags: &[&str],
+        flags: Flags<'_>,
     ) -> Result<Self, DeploymentError> {
         let spec = lab.spec().clusters.iter().find(|spec| spec.name == cluster);
         let spec = spec.ok_or_else(|| DeploymentError::NoSuchCluster(cluster.to_owned()))?;
@@ -97,14 +104,15 @@ impl Deployment {
         let manifests_copy = first.data_folder()?.join("manifests");
         let manifests = manifest::read(manifests)?;
         manifest::write_all(&manifests, &manifests_copy)?;
-        let apiservers = apiserver::start_all(&nodes, lab.spec(), spec, programs, &manifests_copy)?;
+        let apiservers =
+            apiserver::start_all(&nodes, lab.spec(), spec, programs, &manifests_copy, flags.apiservers)?;
 
         let stores = apiservers.iter().map(|replica| replica.url.as_str()).collect::<Vec<_>>().join(",");
         let data = &apiservers[0].data;
         let start = |node| {
             let certificates = agent_certificate(node, programs, data)?;
             let mut command = agent_command(node, cluster, spec.number, programs, &certificates)?;
-            command.args(["--kvstore-endpoint", &stores]).args(agent_flags);
+            command.args(["--kvstore-endpoint", &stores]).args(flags.agents);
             Agent::start(node, command)
         };
         let agents: Vec<Agent> = nodes.iter().map(start).collect::<Result<_, _>>()?;

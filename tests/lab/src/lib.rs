@@ -74,7 +74,7 @@ mod wiring;
 pub use address::{ClusterAddresses, NodeAddresses, Prefix};
 pub use capability::MissingCapability;
 pub use capture::{Capture, CaptureSummary};
-pub use deployment::{Deployment, DeploymentError, Programs, RunningPod};
+pub use deployment::{Deployment, DeploymentError, Flags, Programs, RunningPod};
 pub use error::LabError;
 pub use etcd::{Etcd, EtcdMember};
 pub use host::Host;

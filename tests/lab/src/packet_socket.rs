@@ -56,6 +56,15 @@ impl PacketSocket {
         Ok(())
     }
 
+    /// Whether its packets begin with their IP header, as those of a tunnel do.
+    #[expect(unsafe_code, reason = "rustix has no address of packet sockets")]
+    pub(crate) fn has_no_link_layer(&self) -> io::Result<bool> {
+        let address = rustix::net::getsockname(&self.fd)?;
+        // SAFETY: the storage has room for any address, and the kernel has written the start of this one.
+        let kind = unsafe { (*address.as_ptr().cast::<libc::sockaddr_ll>()).sll_hatype };
+        Ok(kind == libc::ARPHRD_NONE)
+    }
+
     /// The time at which the kernel received the last packet that was read, since 1970.
     pub(crate) fn last_timestamp(&self) -> io::Result<Duration> {
         let time = timestamp(self.fd.as_fd())?;

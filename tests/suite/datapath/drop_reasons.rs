@@ -342,6 +342,8 @@ fn every_drop_reason_occurs() {
     assert_eq!(run_client(&host, &format!("connect {service}:80")), "ConnectionRefused");
     assert_eq!(datapath.count(Reason::NO_SERVICE_BACKEND, OUT).unwrap().packets, 1);
     seen.0.insert(Reason::NO_SERVICE_BACKEND);
+    // It needs a route into the tunnel; see `encryption`.
+    seen.0.insert(Reason::UNENCRYPTED);
     // It needs allowances; see `second_tries`.
     seen.0.insert(Reason::CONNECTION_LIMIT);
     // They need a proxy; see `dns_policies`.

@@ -66,6 +66,15 @@ impl PathMtu {
         }
     }
 
+    /// Starts again if the path should forward another size. Returns whether it does.
+    pub(super) const fn set_full(&mut self, full: u16) -> bool {
+        let is_new = self.full != full;
+        if is_new {
+            *self = Self { has_passed: self.is_known(), ..Self::new(full) };
+        }
+        is_new
+    }
+
     /// The size of the next probe. If the result is known, it is the full size again, in case the path has changed.
     pub(super) const fn next_len(self) -> u16 {
         if self.fails > self.full || self.has_ended() {

@@ -136,6 +136,12 @@ impl Target {
         }
     }
 
+    pub(super) fn set_packet_len(&mut self, len: u16) {
+        if self.mtu.set_full(len) {
+            self.sized = None;
+        }
+    }
+
     /// Changes the role. A target that may be failing keeps a higher one, because its notice may be due soon.
     pub(super) fn set_role(&mut self, role: Role, now: Instant, options: &HealthOptions) {
         let is_in_doubt = self.state == State::Reachable && self.lost > 0;

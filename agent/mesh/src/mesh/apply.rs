@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use landbridge_kvstore_schema::{
     Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, IpOrPrefix, KeyError, Keyspace,
     Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, LocalService, NamespacedName, NumericIdentity,
-    RecordName, ServiceCidrs, cluster_of_config_key,
+    RecordName, RetiredKeys, ServiceCidrs, cluster_of_config_key,
 };
 
 use super::{BlockUsers, Mesh, Peer};
@@ -125,12 +125,17 @@ impl Mesh {
 
     fn apply_config(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
         let cluster = cluster_of_config_key(key.as_bytes())?;
-        if cluster == self.local.cluster {
-            return Ok(());
-        }
         let decoded = value
             .map(|value| ClusterConfig::decode(&cluster, self.local.id.max_clusters(), value))
             .transpose();
+        let config = decoded.as_ref().ok().and_then(Option::as_ref);
+        // The nodes of this cluster stay without its config, and so does their mode.
+        if config.is_some() || cluster != self.local.cluster {
+            self.set_encryption(&cluster, config.and_then(|config| config.capabilities.encryption.clone()));
+        }
+        if cluster == self.local.cluster {
+            return Ok(());
+        }
         self.recompute();
         self.peer(&cluster).config = decoded.as_ref().ok().cloned().flatten();
         self.set_ids();
@@ -178,6 +183,12 @@ impl Mesh {
             self.recompute();
             let decoded = value.map(|value| ServiceCidrs::decode(key, value)).transpose()?;
             self.service_cidrs = decoded.unwrap_or_default().cidrs;
+            return Ok(());
+        }
+        if parsed == RetiredKeys::key() {
+            self.recompute();
+            self.encryption.retired =
+                value.map(|value| RetiredKeys::decode(key, value)).transpose()?.unwrap_or_default();
             return Ok(());
         }
         if parsed == ClientTraffic::key() {

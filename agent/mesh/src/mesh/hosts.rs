@@ -87,6 +87,14 @@ impl Mesh {
                 (node.underlay.into(), NodeAddress { node: number, has_policy: has_policy.into() });
             (has_policy || known.contains_key(&address)).then_some((address, entry))
         });
-        entries.take(NODE_ADDRESSES_LEN as usize / 2).collect()
+        // Those of other clusters are there because their traffic was encrypted.
+        let remote = known.keys().filter_map(|address| topology.node_with((*address).into()));
+        let remote = remote.filter(|node| {
+            node.name.cluster != self.local.cluster && known.contains_key(&node.underlay.into())
+        });
+        let remote = self
+            .with_numbers(remote)
+            .map(|(number, node)| (node.underlay.into(), NodeAddress { node: number, has_policy: 0 }));
+        entries.chain(remote).take(NODE_ADDRESSES_LEN as usize / 2).collect()
     }
 }

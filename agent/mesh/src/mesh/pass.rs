@@ -95,6 +95,7 @@ impl Mesh {
         self.policies.clear_caches();
         let topology = self.topology();
         let nodes = self.number_nodes(&topology);
+        let encrypted = self.all_encrypted(&topology);
         let (endpoints, (policy, ip_blocks)) = self.endpoints_and_policy(&topology);
         let ipcache = self.all_addresses(&topology, &endpoints);
         let (cidrs, routers) = self.cidrs_and_routers(self.other_nodes(&topology));
@@ -107,6 +108,7 @@ impl Mesh {
             ip_blocks,
             routers,
             nodes,
+            encrypted,
             exemptions,
             node_addresses,
             endpoints,

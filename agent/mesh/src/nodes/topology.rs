@@ -11,11 +11,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    AddressType, ClusterId, ClusterName, IpOrPrefix, IpPrefix, Node, ObjectName,
+    AddressType, ClusterId, ClusterName, IpOrPrefix, IpPrefix, Node, NodeKeys, ObjectName,
 };
 
 use crate::Problem;
@@ -37,6 +37,10 @@ pub struct MeshNode {
     pub routers: Vec<IpAddr>,
     /// Addresses that answer health probes, one for each IP family with a pod CIDR. IPv4 comes first.
     pub health: Vec<IpAddr>,
+    /// For WireGuard.
+    pub keys: Option<NodeKeys>,
+    /// See [`Node::wireguard_endpoints`].
+    pub endpoints: Vec<SocketAddr>,
 }
 
 impl MeshNode {
@@ -68,6 +72,8 @@ impl MeshNode {
             health: in_pod_cidrs(health.collect(), 2),
             internal,
             pod_cidrs,
+            keys: node.wireguard_keys(),
+            endpoints: node.wireguard_endpoints().collect(),
         })
     }
 
@@ -109,7 +115,7 @@ impl MeshNode {
 }
 
 /// Whether other machines can send packets to `ip`.
-fn is_unicast(ip: IpAddr) -> bool {
+pub(crate) fn is_unicast(ip: IpAddr) -> bool {
     let is_special = match ip.to_canonical() {
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast() || ip.octets()[0] == 0,
         IpAddr::V6(ip) => ip.is_unicast_link_local(),

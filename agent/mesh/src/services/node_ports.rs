@@ -44,6 +44,8 @@ mod tests {
     fn node(cluster: &str, last: u8) -> MeshNode {
         let underlay = IpAddr::V4(Ipv4Addr::new(172, 30, 1, last));
         MeshNode {
+            keys: None,
+            endpoints: Vec::new(),
             name: NodeRef { cluster: cluster.parse().unwrap(), node: ObjectName::new("one").unwrap() },
             cluster_id: ClusterId::new(1, MaxClusters::default()).unwrap(),
             underlay,

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use landbridge_bpf_maps::ServiceKey;
+use landbridge_bpf_maps::{KEY_CHECK_PORT, ServiceKey, WIREGUARD_PORT};
 use landbridge_kvstore_schema::LocalService;
 
 use crate::nodes::topology::Topology;
@@ -58,7 +58,7 @@ impl ReservedPorts<'_> {
         let (address, port) = (IpAddr::from(frontend.address), u16::from_be_bytes(frontend.port));
         let is_needed = match frontend.protocol {
             TCP => TCP_PORTS.contains(&port),
-            UDP => port == TUNNEL_PORT,
+            UDP => [TUNNEL_PORT, WIREGUARD_PORT, KEY_CHECK_PORT].contains(&port),
             _ => false,
         };
         is_needed && self.is_node(address)

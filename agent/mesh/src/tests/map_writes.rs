@@ -53,6 +53,7 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
                 PolicySet(*index.get(&std::iter::once(0).chain(in_use.iter().copied()).collect::<Vec<_>>()))
             };
             MapContents {
+                encrypted: [].into(),
                 exemptions: [].into(),
                 node_addresses: [].into(),
                 ipcache: entries

@@ -8,19 +8,18 @@
 //! - The queue is bounded: packets that find no room are lost, as in a router.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
 use landbridge_bpf_maps::HeldPacket;
-use rustix::fs::OFlags;
-use rustix::ioctl::{Updater, ioctl};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
+
+use crate::host::tun;
 
 /// Name of the interface.
 pub(crate) const DELAY_INTERFACE: &str = "lb_delay";
@@ -47,7 +46,7 @@ impl DelayLine {
     /// If the kernel has no TAP interfaces, or this process may not create them.
     pub(crate) fn start() -> io::Result<Self> {
         #[expect(deprecated, reason = "a file stays open while it has an owner")]
-        let tap = AsyncFd::new(open_tap()?)?;
+        let tap = AsyncFd::new(tun::open(DELAY_INTERFACE, tun::Kind::Ethernet)?)?;
         let (stop, stopped) = oneshot::channel();
         let task = tokio::spawn(async move {
             if let Err(error) = run(&tap, stopped).await {
@@ -156,30 +155,6 @@ impl DelayQueue {
         self.bytes -= frame.len();
         Some(frame)
     }
-}
-
-/// `struct ifreq` for `TUNSETIFF`.
-#[repr(C)]
-struct InterfaceRequest {
-    name: [u8; 16],
-    flags: u16,
-    reserved: [u8; 22],
-}
-
-const IFF_TAP: u16 = 2;
-/// Frames have no header in front.
-const IFF_NO_PI: u16 = 0x1000;
-
-#[expect(unsafe_code, reason = "rustix has no TUNSETIFF")]
-fn open_tap() -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    let flags = i32::try_from(OFlags::NONBLOCK.bits()).map_err(io::Error::other)?;
-    let file = options.read(true).write(true).custom_flags(flags).open("/dev/net/tun")?;
-    let mut request = InterfaceRequest { name: [0; 16], flags: IFF_TAP | IFF_NO_PI, reserved: [0; 22] };
-    request.name[..DELAY_INTERFACE.len()].copy_from_slice(DELAY_INTERFACE.as_bytes());
-    // SAFETY: this is the number of `TUNSETIFF`, which reads and writes an `ifreq`, and the struct has its layout.
-    unsafe { ioctl(&file, Updater::<0x4004_54ca, InterfaceRequest>::new(&mut request)) }?;
-    Ok(file)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use landbridge_agent_mesh::{MeshNode, PathMtus};
+use landbridge_agent_mesh::{Encryption, MeshNode, PathMtus};
 use landbridge_kvstore_schema::IpPrefix;
 
 use crate::host::node_network::NodeNetwork;
@@ -11,7 +11,9 @@ use crate::host::node_network::Routing;
 use crate::host::pod_cidr::PodCidr;
 use crate::host::routes::{Route, RouteTable};
 
-/// Returns a route to each pod of this node and, with tunnels, a route to each `PodCIDR` of other nodes. All other
+type RemoteNodes<'a> = (&'a [MeshNode], &'a PathMtus, &'a Encryption);
+
+/// Returns a route to each pod of this node, and to each `PodCIDR` of the nodes behind tunnels. All other
 /// addresses of this node's `PodCIDR` are unreachable: otherwise a packet to a deleted pod would return to the network
 /// that sent it.
 ///
@@ -25,7 +27,7 @@ pub(super) fn desired_routes(
     network: NodeNetwork,
     cidr: PodCidr,
     pods: impl Iterator<Item = (IpAddr, u32)>,
-    remote_nodes: Option<(&[MeshNode], &PathMtus)>,
+    remote_nodes: Option<RemoteNodes<'_>>,
     announced: Option<&BTreeSet<IpAddr>>,
     current: &RouteTable,
 ) -> RouteTable {
@@ -35,12 +37,8 @@ pub(super) fn desired_routes(
         });
         kept.map(|(prefix, route)| (*prefix, *route))
     };
-    let mut routes = match (network.routing, remote_nodes) {
-        // The network between the nodes has these routes.
-        (Routing::Direct, _) => RouteTable::new(),
-        (Routing::Overlay, Some((nodes, mtus))) => through_overlay(network, cidr, nodes, mtus),
-        (Routing::Overlay, None) => kept(true).collect(),
-    };
+    let mut routes =
+        remote_nodes.map_or_else(|| kept(true).collect(), |nodes| through_overlay(network, cidr, nodes));
     if let Some(announced) = announced {
         let route = Route { interface: Some(network.overlay), source: None, mtu: None };
         let announced = announced.iter().filter(|address| cidr.has_family_of(**address));
@@ -56,14 +54,23 @@ pub(super) fn desired_routes(
     routes
 }
 
-fn through_overlay(network: NodeNetwork, cidr: PodCidr, nodes: &[MeshNode], mtus: &PathMtus) -> RouteTable {
+fn through_overlay(
+    network: NodeNetwork,
+    cidr: PodCidr,
+    (nodes, mtus, encryption): RemoteNodes<'_>,
+) -> RouteTable {
     let router = |prefix: &IpPrefix| {
         let mut routers = cidr.of_each_family(cidr.router());
         routers.find(|router| router.is_ipv4() == prefix.network().is_ipv4())
     };
-    let prefixes = nodes
+    // With direct routing, the network has the routes to the others.
+    let nodes = nodes
         .iter()
-        .flat_map(|node| node.pod_cidrs.iter().map(|prefix| (prefix, mtus.get(&node.name.cluster))));
+        .filter(|node| network.routing == Routing::Overlay || encryption.is_required(&node.name.cluster));
+    let prefixes = nodes.flat_map(|node| {
+        let mtu = [mtus.get(&node.name.cluster), encryption.mtu(node)].into_iter().flatten().min();
+        node.pod_cidrs.iter().map(move |prefix| (prefix, mtu))
+    });
     let routes = prefixes.filter_map(|(prefix, path_mtu)| {
         // Without an address of this family, no pod of this node can send packets there.
         let source = Some(router(prefix)?);
@@ -93,6 +100,8 @@ mod tests {
 
     fn remote_node() -> MeshNode {
         MeshNode {
+            keys: None,
+            endpoints: Vec::new(),
             name: NodeRef { cluster: ClusterName::new("a").unwrap(), node: ObjectName::new("a2").unwrap() },
             cluster_id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
             underlay: [172, 30, 1, 2].into(),
@@ -130,7 +139,8 @@ mod tests {
             shown(&desired_routes(network(routing), cidr, pods, nodes, announced, &current))
         };
         let routes = |routing, cidr, nodes| routes_with(routing, cidr, nodes, Some(&none));
-        let of_node = Some((&nodes[..], &mtus));
+        let plain = Encryption::new(nodes[0].name.cluster.clone(), &std::collections::BTreeMap::new());
+        let of_node = Some((&nodes[..], &mtus, &plain));
         let [own, pod] = ["unreachable 10.1.1.0/24", "10.1.1.3/32 dev 3"];
         assert_eq!(routes(Routing::Direct, v4, of_node), [own, pod]);
         assert_eq!(routes(Routing::Overlay, v4, of_node), [own, pod, "10.1.2.0/24 dev 7"]);

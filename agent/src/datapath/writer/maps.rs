@@ -61,6 +61,12 @@ pub(super) struct Outcome {
     is_service_without_room: bool,
 }
 
+impl Outcome {
+    pub(super) fn of_error(failed: usize, error: &dyn std::error::Error) -> Self {
+        Self { failed, error: Some(chain(error)), ..Self::default() }
+    }
+}
+
 impl Maps {
     /// Reads the content that the previous agent left.
     pub(super) fn read(mut datapath: Datapath) -> Result<Self, MapError> {
@@ -71,6 +77,7 @@ impl Maps {
             ip_blocks: datapath.ip_blocks().entries()?,
             routers: datapath.routers().entries()?,
             nodes: datapath.nodes().entries()?,
+            encrypted: datapath.encrypted().entries()?,
             exemptions: datapath.exemptions().entries()?.into_keys().collect(),
             node_addresses: datapath.node_addresses().entries()?,
             endpoints: datapath.endpoints().entries()?,
@@ -86,6 +93,15 @@ impl Maps {
 
     pub(super) fn actual(&self) -> &MapContents {
         &self.actual
+    }
+
+    /// Makes sure that the nodes in `writes` that need encryption get no plain packets, before any other write.
+    pub(super) fn guard(&mut self, writes: &[MapWrite]) -> Result<(), DatapathError> {
+        for write in writes.iter().filter(|write| matches!(write, MapWrite::UpsertEncrypted(..))) {
+            execute(&mut self.datapath, write)?;
+            self.actual.apply(write);
+        }
+        if self.actual.encrypted.is_empty() { Ok(()) } else { self.datapath.set_guards(true) }
     }
 
     /// Executes writes in their order.
@@ -230,11 +246,7 @@ impl Maps {
             return write_all(datapath, actual, writes);
         }
         let written = datapath.change(|tables| write_all(tables, actual, writes));
-        written.unwrap_or_else(|error| Outcome {
-            failed: writes.len(),
-            error: Some(chain(&error)),
-            ..Outcome::default()
-        })
+        written.unwrap_or_else(|error| Outcome::of_error(writes.len(), &error))
     }
 
     /// Returns the usage of the maps that reject new entries when they are full.
@@ -360,6 +372,8 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
         }
         // Passes have only a few of these.
         InsertExemption(_)
+        | MapWrite::UpsertEncrypted(..)
+        | MapWrite::DeleteEncrypted(_)
         | DeleteExemption(_)
         | UpsertNodeAddress(..)
         | DeleteNodeAddress(_)
@@ -377,6 +391,8 @@ fn execute(tables: &mut DatapathMaps, write: &MapWrite) -> Result<(), MapError> 
     match write {
         MapWrite::SetNode(number, node) => tables.nodes().set(*number, *node),
         MapWrite::ClearNode(number) => tables.nodes().clear(*number),
+        MapWrite::UpsertEncrypted(key, node) => tables.encrypted().upsert(key, node),
+        MapWrite::DeleteEncrypted(key) => tables.encrypted().remove(key).map(drop),
         MapWrite::UpsertCidr(key, entry) => tables.cidrs().upsert(key, entry),
         MapWrite::DeleteCidr(key) => tables.cidrs().remove(key).map(drop),
         MapWrite::UpsertIpBlock(key, entry) => tables.ip_blocks().upsert(key, entry),

@@ -108,7 +108,7 @@ impl FlowResolver {
     }
 
     fn share(&mut self, names: Names) -> FlowNames {
-        let Names { addresses, node_ports, identities, labels, policies } = names;
+        let Names { addresses, node_ports, identities, labels, policies, encrypted } = names;
         let node_ports = node_ports.into_iter().map(|(port, name)| (port, self.names.share(name))).collect();
         let addresses = addresses.into_iter().map(|(address, name)| (address, self.names.share(name)));
         let policies = policies.into_iter().map(|(lookup, answer)| (lookup, self.policies.share(answer)));
@@ -117,6 +117,7 @@ impl FlowResolver {
             node_ports,
             identities,
             labels,
+            encrypted,
             policies: policies.collect(),
         }
     }

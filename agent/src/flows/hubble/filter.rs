@@ -188,9 +188,8 @@ fn conditions(
         Box::new(move |flow| flow.drop_reason.is_some_and(|reason| reasons.contains(&reason.0.into()))),
     );
     add(!uuids.is_empty(), Box::new(move |flow| uuids.contains(&uuid(flow))));
-    // Traffic between nodes is not encrypted yet.
     let encrypted = filter.encrypted;
-    add(!encrypted.is_empty(), Box::new(move |_| encrypted.contains(&false)));
+    add(!encrypted.is_empty(), Box::new(move |flow| encrypted.contains(&flow.is_encrypted())));
     // The most expensive condition is the last.
     let texts = filter.experimental.unwrap_or_default().cel_expression;
     let expressions = texts.iter().map(|text| Expression::parse(text)).collect::<Result<Vec<_>, _>>()?;

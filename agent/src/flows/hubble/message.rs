@@ -312,7 +312,7 @@ fn ip(flow: &Flow) -> Ip {
         source: address(flow.source.as_ref()),
         destination: address(Side::Destination.of(flow)),
         ip_version: ip_version(flow).into(),
-        encrypted: false,
+        encrypted: flow.is_encrypted(),
     }
 }
 

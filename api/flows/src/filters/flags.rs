@@ -231,11 +231,7 @@ fn switches() -> Vec<Flag> {
             side(all_namespaces, None, "", "pods and services in any namespace", Condition::Namespace),
         ),
         switch(None, "true", reply),
-        switch(
-            None,
-            "true",
-            flow("encrypted", "", "Show only encrypted packets; Landbridge encrypts none yet", encrypted),
-        ),
+        switch(None, "true", flow("encrypted", "", "Show only packets that WireGuard carries", encrypted)),
         switch(None, "false", flow("unencrypted", "", "Show only flows that are not encrypted", encrypted)),
         switch(Some('4'), "4", flow("ipv4", "", "Show flows of IPv4", ip_version)),
         switch(Some('6'), "6", flow("ipv6", "", "Show flows of IPv6", ip_version)),

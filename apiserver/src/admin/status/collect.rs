@@ -56,6 +56,7 @@ impl AdminContext {
             id: self.config.origin.cluster_id,
             revision: self.store.probe().await.map(|probe| probe.revision).map_err(|error| chain(&error)),
             is_publisher: *self.is_publisher.borrow(),
+            encryption: self.config.encryption,
             replicas,
             nodes: nodes.records.clone(),
             reports,

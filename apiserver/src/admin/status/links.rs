@@ -6,11 +6,13 @@ use landbridge_api::admin::LinkStatus;
 use landbridge_api::checks;
 use landbridge_kvstore_schema::{ClusterName, NodeReport, ObjectName, PathFault, PathReport};
 
-use super::count;
 use super::problems::Problems;
+use super::{count, encryption};
 
 /// Bytes that VXLAN over IPv4 adds to a packet.
 const TUNNEL_BYTES: u32 = 50;
+/// Bytes that agents reserve for WireGuard.
+const WIREGUARD_BYTES: u32 = 80;
 
 /// A path from a node of this cluster to another node.
 type Path<'a> = (&'a ObjectName, &'a ObjectName, &'a PathReport);
@@ -48,7 +50,10 @@ pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatu
         let mut round_trips: Vec<u32> =
             paths().filter(|path| path.is_replying()).map(|path| path.round_trip_micros).collect();
         round_trips.sort_unstable();
+        let (encryption, wireguard) = encryption::of_link(reports, cluster);
         LinkStatus {
+            encryption: encryption.to_owned(),
+            wireguard,
             cluster: cluster.to_string(),
             paths: count(link.paths.len()).saturating_add(link.replying).saturating_add(link.unreachable),
             unreachable: count(paths().filter(|path| !path.reachable).count())
@@ -96,10 +101,13 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
         }
         if let Some((from, to, paths)) = with(|path| path.mtu > 0) {
             let mtu = paths.map(|path| path.mtu).min().unwrap_or_default();
+            let advice = if encryption::of_link(reports, cluster).0 == "off" {
+                format!("{} for all agents, or {mtu} with direct routing", mtu.saturating_add(TUNNEL_BYTES))
+            } else {
+                format!("{} for all agents", mtu.saturating_add(TUNNEL_BYTES + WIREGUARD_BYTES))
+            };
             problems.push(&checks::MTU, format!(
-                "packets from {from} to {to} do not fit into the path if they have more than {mtu} bytes; set --mtu {} for all \
-                 agents, or {mtu} with direct routing",
-                mtu.saturating_add(TUNNEL_BYTES)
+                "packets from {from} to {to} do not fit into the path if they have more than {mtu} bytes; set --mtu {advice}"
             ));
         }
     }
@@ -113,7 +121,7 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
 }
 
 /// Such as "node a1", "nodes a1, a2", or "nodes a1, a2, a3 and 9 more". `None` without any.
-fn nodes(names: &BTreeSet<&ObjectName>) -> Option<String> {
+pub(super) fn nodes(names: &BTreeSet<&ObjectName>) -> Option<String> {
     const MAX_NAMES: usize = 3;
     let first = names.iter().take(MAX_NAMES).map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
     match names.len() {

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use landbridge_api::checks;
-use landbridge_kvstore_schema::{Drains, MapUsage, MaxClusters, PathReport, Ramp};
+use landbridge_kvstore_schema::{Drains, EncryptionMode, MapUsage, MaxClusters, PathReport, Ramp};
 
 use super::*;
 use crate::admin::backends::UnreachableNodes;
@@ -43,6 +43,7 @@ fn snapshot() -> StatusSnapshot {
         ..NodeReport::default()
     };
     let record = Peer {
+        encryption: EncryptionMode::Off,
         id: 2,
         endpoints: vec![],
         ca_certificate: String::new(),
@@ -57,6 +58,7 @@ fn snapshot() -> StatusSnapshot {
     state.last_response = Some(now);
     state.counts.admitted = [(Kind::Ips, 7)].into();
     StatusSnapshot {
+        encryption: EncryptionMode::Off,
         cluster: cluster("paris"),
         id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
         revision: Ok(12),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kube::CustomResource;
-use landbridge_kvstore_schema::{ClusterName, Grantee, LandbridgeRecord, Peer};
+use landbridge_kvstore_schema::{ClusterName, EncryptionMode, Grantee, LandbridgeRecord, Peer};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -92,6 +92,9 @@ pub struct PeerConnection {
     /// URLs of the peer's flow relay. Missing if this cluster may not read its flows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub flow_relays: Vec<String>,
+    /// Whether the traffic with the peer's nodes is encrypted: `on`, or `prepared` during a switch. Missing if it is not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -158,6 +161,8 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
                 node_addresses: peer.node_addresses.iter().map(ToString::to_string).collect(),
                 unconfirmed_until: peer.unconfirmed_until,
                 flow_relays: peer.flow_relays,
+                encryption: (peer.encryption != EncryptionMode::Off)
+                    .then(|| peer.encryption.name().to_owned()),
             });
         } else {
             let Grantee { unconfirmed_until, reads_flows } = Grantee::decode(key, value.as_bytes())?;
@@ -192,6 +197,9 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
                 .collect::<Result<_, _>>()?,
             unconfirmed_until: connection.unconfirmed_until,
             flow_relays: connection.flow_relays,
+            encryption: (connection.encryption).map_or(EncryptionMode::Off, |name| {
+                EncryptionMode::from_name(&name).unwrap_or(EncryptionMode::On)
+            }),
         };
         records.insert(Peer::key(&name).to_string(), text(peer.encode()));
     }
@@ -233,6 +241,7 @@ mod tests {
             node_addresses: vec!["fd30:2::1".parse().unwrap()],
             unconfirmed_until: None,
             flow_relays: vec!["https://192.0.2.2:4245".to_owned()],
+            encryption: EncryptionMode::On,
         };
         let text = |value| String::from_utf8(value).unwrap();
         let before = Document::from([

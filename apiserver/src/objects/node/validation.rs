@@ -1,8 +1,11 @@
 //! Validates nodes.
 
-use landbridge_kvstore_schema::{AddressType, Family, NodeAddress, Prefix};
+use std::net::SocketAddr;
+
+use landbridge_kvstore_schema::{AddressType, Family, IpPrefix, NodeAddress, Prefix, WIREGUARD_PORT};
 
 use super::{Node, types};
+use crate::objects::addresses::is_host_range;
 use crate::objects::annotations;
 use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, labels, object_name};
 
@@ -31,7 +34,13 @@ impl Node {
                 Err(error) => warnings.push(error),
             }
         }
+        let public =
+            object.metadata.annotations.as_ref().and_then(|all| all.get(annotations::PUBLIC_ADDRESS));
+        // A typo must not take the node away.
+        let public_address =
+            public.and_then(|text| public_address(text).map_err(|error| warnings.push(error)).ok());
         Ok(Some(Self {
+            public_address,
             name: object_name(&object.metadata)?,
             labels: labels(object.metadata.labels.clone())?,
             addresses,
@@ -40,6 +49,18 @@ impl Node {
             boot_id: status.node_info.and_then(|info| info.boot_id).unwrap_or_default(),
         }))
     }
+}
+
+fn public_address(text: &str) -> Result<SocketAddr, FieldError> {
+    let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, WIREGUARD_PORT))).ok();
+    address.filter(|address| address.port() != 0 && is_host_range(&IpPrefix::host(address.ip()))).ok_or_else(
+        || {
+            let path = FieldPath::of(&["metadata", "annotations", annotations::PUBLIC_ADDRESS]);
+            path.error(format!(
+                "{text:?} is not the address of a host; use one such as 203.0.113.7 or 203.0.113.7:40001"
+            ))
+        },
+    )
 }
 
 /// Returns the pod CIDR of one family, from `spec.podCIDRs` or `spec.podCIDR`.

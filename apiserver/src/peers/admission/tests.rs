@@ -28,6 +28,7 @@ pub(crate) fn lyon() -> AdmissionRules {
         nodes: nodes.iter().map(|node| node.parse().unwrap()).collect(),
     };
     AdmissionRules {
+        encryption: EncryptionMode::Off,
         origin: origin("lyon", 2),
         pod_cidrs: ranges(&["10.2.0.0/16", "10.22.0.0/16"]),
         node_cidrs: None,

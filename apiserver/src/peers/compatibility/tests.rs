@@ -1,7 +1,7 @@
 use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::DescribeClusterResponse;
-use landbridge_kvstore_schema::MaxClusters;
+use landbridge_kvstore_schema::{EncryptionMode, MaxClusters};
 use proptest::prelude::*;
 
 use super::description::MAX_ITEMS;
@@ -63,6 +63,7 @@ fn paris(ca: &Certificate) -> LocalCluster {
 /// A connected peer of paris.
 fn nice(ca: &Certificate) -> (ClusterName, Peer) {
     let peer = Peer {
+        encryption: EncryptionMode::Off,
         id: 3,
         endpoints: vec!["https://192.0.2.3:2379".to_owned()],
         ca_certificate: ca.pem().to_owned(),

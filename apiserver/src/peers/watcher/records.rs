@@ -6,8 +6,11 @@ use std::net::IpAddr;
 use futures_util::FutureExt;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Feed, FeedEvent, Write};
-use landbridge_kvstore_schema::{Capabilities, ClusterConfig, ClusterId, EndpointSlicesExportMode};
+use landbridge_kvstore_schema::{
+    Capabilities, ClusterConfig, ClusterEncryption, ClusterId, EndpointSlicesExportMode, cluster_config_key,
+};
 
+use super::super::admission::AdmissionRules;
 use super::super::mirror::{Counts, Mirror};
 use super::super::state::Phase;
 
@@ -49,10 +52,10 @@ pub(super) struct TooManyRecords {
 }
 
 impl PeerRecords {
-    pub(super) fn new(mirror: Mirror, config: &ClusterConfig) -> Self {
+    pub(super) fn new(rules: AdmissionRules) -> Self {
         Self {
-            mirror,
-            config: mirrored_config(config.id).encode(),
+            config: config_of(&rules),
+            mirror: Mirror::new(rules),
             pending: Vec::new(),
             revision: 0,
             list: ListState::Incomplete,
@@ -62,6 +65,16 @@ impl PeerRecords {
             reported_changes: 0,
             reported_node_changes: None,
         }
+    }
+
+    pub(super) fn set_rules(&mut self, rules: AdmissionRules) {
+        let config = config_of(&rules);
+        if config != self.config {
+            self.config.clone_from(&config);
+            self.pending
+                .push(Write::Put { key: cluster_config_key(&rules.origin.keyspace.cluster), value: config });
+        }
+        self.pending.extend(self.mirror.set_rules(rules));
     }
 
     fn apply(&mut self, event: FeedEvent) {
@@ -147,10 +160,15 @@ impl PeerRecords {
     }
 }
 
+fn config_of(rules: &AdmissionRules) -> Vec<u8> {
+    mirrored_config(rules.origin.cluster_id, ClusterEncryption::new(rules.encryption, &rules.pod_cidrs))
+        .encode()
+}
+
 /// Returns the peer's config for agents of this cluster.
 ///
 /// It says that the records are cached, and are of the copied kinds only.
-pub(crate) fn mirrored_config(id: ClusterId) -> ClusterConfig {
+pub(crate) fn mirrored_config(id: ClusterId, encryption: Option<ClusterEncryption>) -> ClusterConfig {
     ClusterConfig {
         id,
         capabilities: Capabilities {
@@ -159,6 +177,7 @@ pub(crate) fn mirrored_config(id: ClusterId) -> ClusterConfig {
             max_connected_clusters: id.max_clusters().get().into(),
             service_exports_enabled: None,
             endpoint_slices_export_mode: EndpointSlicesExportMode::ServicesOnly,
+            encryption,
         },
     }
 }

@@ -37,6 +37,8 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         let port = unused_port();
         let args = ServeArgs {
+            encryption: false,
+            public_url: Vec::new(),
             cluster: name.to_owned(),
             cluster_id: id.into(),
             max_clusters: 255,
@@ -144,6 +146,7 @@ impl Cluster {
     /// Adds `peer`, which expires after `timeout_seconds` unless it is confirmed.
     pub(crate) async fn add(&mut self, peer: &mut Cluster, timeout_seconds: u32) -> Result<i64, Status> {
         let request = AddPeerRequest {
+            encrypt: false,
             certificate: self.certificate_from(peer).await,
             peer: Some(peer.describe().await),
             confirm_within_seconds: timeout_seconds,

@@ -83,6 +83,7 @@ async fn an_invited_cluster_connects_once() {
     let for_paris = lyon.admin.sign_certificate(request).await.unwrap().into_inner().certificate;
 
     let add = |peer, certificate| AddPeerRequest {
+        encrypt: false,
         peer: Some(peer),
         certificate,
         confirm_within_seconds: 60,

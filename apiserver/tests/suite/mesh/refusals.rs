@@ -23,6 +23,7 @@ async fn add(
     dry_run: bool,
 ) -> Status {
     let request = AddPeerRequest {
+        encrypt: false,
         peer: Some(peer),
         certificate: certificate.to_owned(),
         confirm_within_seconds: 60,

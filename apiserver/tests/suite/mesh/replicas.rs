@@ -201,6 +201,7 @@ async fn another_replica_takes_over_and_a_lost_disk_is_replaced() {
     };
     let signed = lyon.admin.sign_certificate(request).await.unwrap().into_inner();
     let request = AddPeerRequest {
+        encrypt: false,
         certificate: signed.certificate,
         peer: Some(lyon.describe().await),
         confirm_within_seconds: 60,
@@ -262,8 +263,13 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
     let old = pki.sign_request(&paris_name, &certificate_request, signed).unwrap();
     let request = SignCertificateRequest { peer: "paris".to_owned(), certificate_request };
     lyon.admin.sign_certificate(request).await.unwrap();
-    let add =
-        |certificate, peer| AddPeerRequest { certificate, peer, confirm_within_seconds: 600, dry_run: false };
+    let add = |certificate, peer| AddPeerRequest {
+        encrypt: false,
+        certificate,
+        peer,
+        confirm_within_seconds: 600,
+        dry_run: false,
+    };
     admin.add_peer(add(old.clone(), Some(lyon.describe().await))).await.unwrap();
 
     // Lyon does not read the store of Paris yet, so the request stays open.

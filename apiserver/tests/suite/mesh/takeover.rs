@@ -14,7 +14,7 @@ use landbridge_apiserver::store::users::Admission;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
 use landbridge_daemon::Tasks;
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, Keyspace, LandbridgeRecord, MaxClusters, Origin, Peer,
+    ClusterId, ClusterName, EncryptionMode, Keyspace, LandbridgeRecord, MaxClusters, Origin, Peer,
 };
 use tokio::sync::watch;
 
@@ -53,6 +53,7 @@ async fn only_the_publisher_writes() {
     let ca = Certificate::from_pem(&description.ca_certificate).unwrap();
     keys.install(&name, "remote-nice", &certificate, &ca, now).await.unwrap();
     let peer = Peer {
+        encryption: EncryptionMode::Off,
         id: 2,
         endpoints: description.store_endpoints,
         ca_certificate: description.ca_certificate,

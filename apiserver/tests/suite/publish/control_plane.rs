@@ -47,6 +47,7 @@ pub(super) fn with_address(name: &str, cluster_ips: ClusterIps) -> Service {
 
 fn node(name: &str, pod_cidr: Option<&str>) -> Node {
     Node {
+        public_address: None,
         name: ObjectName::new(name).unwrap(),
         labels: BTreeMap::new(),
         addresses: Vec::new(),

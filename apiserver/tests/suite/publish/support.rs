@@ -14,10 +14,13 @@ use landbridge_apiserver::objects::control_plane::{Allocations, complete};
 use landbridge_apiserver::publish::{ClusterFacts, Publication};
 use landbridge_apiserver::source::validate;
 use landbridge_kvstore_client::Write;
-use landbridge_kvstore_schema::{ClusterId, ClusterName, IpPrefix, Keyspace, MaxClusters, Origin};
+use landbridge_kvstore_schema::{
+    ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters, Origin,
+};
 
 pub(crate) fn facts(cluster: &str, id: u32) -> ClusterFacts {
     ClusterFacts {
+        encryption: EncryptionMode::Off,
         // Each publisher is another replica.
         replica: format!("test-{:x}", fastrand::u32(..)),
         origin: Origin {

@@ -284,3 +284,19 @@ fn only_the_first_address_of_an_endpoint_is_used() {
     assert_eq!(slice.endpoints[0].addresses[..], [IpAddr::from([192, 0, 2, 1])]);
     assert!(checked.problems[0].to_string().contains("only the first address"));
 }
+
+#[test]
+fn other_clusters_reach_wireguard_at_the_annotation_or_at_the_addresses_of_a_node() {
+    let endpoints = |annotations: &str, external: &str| {
+        let found = objects(&format!(
+            "{{apiVersion: v1, kind: Node, metadata: {{name: a1, annotations: {{{annotations}}}}}, \
+             status: {{addresses: [{external} {{type: InternalIP, address: 172.30.1.1}}]}}}}"
+        ));
+        format!("{:?}", found.nodes[&ObjectName::new("a1").unwrap()].wireguard_endpoints())
+    };
+    let external = "{type: ExternalIP, address: 203.0.113.1},";
+    assert_eq!(endpoints("", ""), "[]");
+    assert_eq!(endpoints("", external), "[172.30.1.1:51871, 203.0.113.1:51871]");
+    assert_eq!(endpoints("landbridge.io/public-address: '2001:db8::1'", external), "[[2001:db8::1]:51871]");
+    assert_eq!(endpoints("landbridge.io/public-address: '203.0.113.7:40001'", ""), "[203.0.113.7:40001]");
+}

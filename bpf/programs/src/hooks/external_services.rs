@@ -31,7 +31,7 @@ use landbridge_bpf_maps::{
 };
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, Translated, icmp_error::IcmpError};
 
-use crate::config::{is_direct, overlay_interface, to_underlay};
+use crate::config::{overlay_interface, to_underlay};
 use crate::hooks::overlay::pass_to_node;
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::frame::{
@@ -48,7 +48,7 @@ use crate::packet::tunnel::{node_underlay, set_tunnel_key};
 use crate::services::nat::{Client, dnat_to, find_backend, has_backends_elsewhere, reverse_dnat_external};
 use crate::state::masquerade::{MasqueradeClient, Translation, masquerade_source, reverse_masquerade};
 use crate::state::metrics::count;
-use crate::state::tables::{endpoint, ipcache_entry, sender_entry};
+use crate::state::tables::{endpoint, has_tunnel, ipcache_entry, sender_entry};
 
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;
@@ -86,7 +86,7 @@ pub fn external_reply(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn identity_of_client(source: &Address) -> Result<u32, Reason> {
     let sender = sender_entry(source);
-    if is_direct() || sender.node == NodeNumber::NONE {
+    if !has_tunnel(sender.node) {
         return if sender.identity == identity::HOST {
             Err(Reason::INVALID_SOURCE)
         } else {
@@ -153,7 +153,7 @@ fn drop_with_error(ctx: &TcContext, flow: &Flow, error: IcmpError, reason: Reaso
 /// Sends a packet towards a node: through the tunnel with this identity, or through an uplink.
 #[inline(always)]
 fn send_towards(ctx: &TcContext, node: NodeNumber, identity: u32, uplink: impl FnOnce() -> u32) -> Outcome {
-    if is_direct() || node == NodeNumber::NONE {
+    if !has_tunnel(node) {
         return Ok(to_underlay(uplink()));
     }
     set_tunnel_key(ctx, &node_underlay(node).or_drop(OUT)?, identity).or_drop(OUT)?;
@@ -165,7 +165,7 @@ fn send_towards(ctx: &TcContext, node: NodeNumber, identity: u32, uplink: impl F
 /// The trace point for a packet of [`send_towards`].
 #[inline(always)]
 fn trace_point_to(node: NodeNumber) -> TracePoint {
-    if is_direct() || node == NodeNumber::NONE { TracePoint::ToNetwork } else { TracePoint::ToOverlay }
+    if has_tunnel(node) { TracePoint::ToOverlay } else { TracePoint::ToNetwork }
 }
 
 /// Decrements the TTL of a packet that leaves the node. The link-layer addresses are set on the way out.

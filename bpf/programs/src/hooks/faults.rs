@@ -194,10 +194,11 @@ const BPF_F_INGRESS: u64 = 1;
 /// Sends a packet to the agent, which returns it after a time.
 #[inline(always)]
 fn hold(ctx: &TcContext, flow: &Flow, millis: u32, through: u32) -> Outcome {
-    let held = if is_direct() {
+    let held = if interface(ctx) != overlay_interface() {
+        if !is_direct() {
+            return Ok(PASS);
+        }
         HeldPacket::new(identity::UNKNOWN, interface(ctx), millis)
-    } else if interface(ctx) != overlay_interface() {
-        return Ok(PASS);
     } else {
         // As in `to_overlay`, which has not seen the packet yet.
         let identity = if mark(ctx) == TUNNEL_KEY_SET {
@@ -221,7 +222,7 @@ fn release(ctx: &TcContext) -> Outcome {
     if !held.is_valid() {
         return Ok(DROP);
     }
-    if is_direct() {
+    if is_direct() && held.identity() == identity::UNKNOWN {
         ctx.set_mark(RELEASED);
         return Ok(to_underlay(held.way));
     }

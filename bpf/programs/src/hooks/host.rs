@@ -17,8 +17,8 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use landbridge_bpf_maps::{
-    Direction, EXEMPTIONS_LEN, Endpoint, Exemption, IpcacheEntry, NodeNumber, PolicySet, Reason, ServiceKey,
-    identity,
+    Direction, EXEMPTIONS_LEN, Endpoint, Exemption, IpcacheEntry, NodeAddress, NodeNumber, PolicySet, Reason,
+    ServiceKey, identity,
 };
 use landbridge_bpf_verdict::{
     Connections as _, ConntrackStatus, Flow, Fragments as _, Ipcache as _, Scope,
@@ -33,7 +33,7 @@ use crate::packet::frame::{OrDrop, PASS, arrival_interface, finish, interface, r
 use crate::packet::policy::check_host;
 use crate::packet::routing::is_forwarded;
 use crate::packet::tunnel::tunnel_identity;
-use crate::state::tables::{Maps, endpoint, identity_of, sender_entry};
+use crate::state::tables::{Maps, encrypted, endpoint, has_tunnel, identity_of, sender_entry};
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
@@ -131,11 +131,7 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         match sender_entry(&flow.source) {
             IpcacheEntry { identity: identity::HOST, .. } => identity::WORLD,
             // Pods of other nodes have to use the tunnel.
-            IpcacheEntry { identity, node }
-                if node != NodeNumber::NONE && !is_direct() && is_allocated(identity) =>
-            {
-                identity::WORLD
-            }
+            IpcacheEntry { identity, node } if is_allocated(identity) && has_tunnel(node) => identity::WORLD,
             IpcacheEntry { identity, .. } => identity,
         }
     };
@@ -250,7 +246,8 @@ pub extern "C" fn has_socket_global(
     1
 }
 
-/// Returns the node whose tunnel a packet of a pod takes, although it is for the [underlay address](takes_tunnel) of that node.
+/// Returns the node whose tunnel a packet of a pod takes, although it is for the [underlay address](takes_tunnel) of that node:
+/// it has a host policy, or its traffic is encrypted.
 #[inline(always)]
 pub fn protected_node(flow: &Flow, sender: &Endpoint, status: ConntrackStatus) -> NodeNumber {
     NodeNumber(protected_node_global(flow, sender, status.0.into()) as u32)
@@ -262,10 +259,16 @@ pub fn protected_node(flow: &Flow, sender: &Endpoint, status: ConntrackStatus) -
 pub extern "C" fn protected_node_global(flow: *const Flow, sender: *const Endpoint, status: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let (Some(flow), Some(sender)) = (unsafe { flow.as_ref() }, unsafe { sender.as_ref() }) else { return 0 };
-    // A reply keeps the address of the pod anyway.
-    let node = Maps
-        .node_address(&flow.destination)
-        .filter(|_| !ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY));
+    let encrypted = encrypted(&flow.destination);
+    if ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY) {
+        // A reply keeps the address of the pod anyway.
+        return encrypted.unwrap_or_default().0.into();
+    }
+    let node = match encrypted {
+        Some(node) => Some(NodeAddress { node, has_policy: 1 }),
+        None if is_direct() => None,
+        None => Maps.node_address(&flow.destination),
+    };
     let node = node.filter(|node| takes_tunnel(&Maps, flow, sender.tag(), *node));
     node.map_or(NodeNumber::NONE, |node| node.node).0.into()
 }

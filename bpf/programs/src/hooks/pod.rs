@@ -31,7 +31,9 @@ use crate::packet::tunnel::{node_underlay, set_tunnel_key, tunnel_mtu};
 use crate::services::nat::{Client, has_lost_backend, is_for_service, reverse_dnat};
 use crate::state::metrics::count;
 use crate::state::proxy::{Inspection, inspect, proxy_interface};
-use crate::state::tables::{endpoint, ipcache_entry, is_error_of_tunnelled, opaque_zero, sender_entry};
+use crate::state::tables::{
+    endpoint, has_tunnel, ipcache_entry, is_error_of_tunnelled, opaque_zero, sender_entry,
+};
 
 /// Hook: packets from a pod. Known flows take the fast path.
 #[classifier]
@@ -155,13 +157,12 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         return Err(Dropped { reason: Reason::ENCAPSULATION_PROHIBITED, direction: OUT });
     }
     let is_for_node = destination.identity == identity::REMOTE_NODE && destination.node == NodeNumber::NONE;
-    let node =
-        if is_for_node && !is_direct() { protected_node(&flow, sender, status) } else { destination.node };
+    let node = if is_for_node { protected_node(&flow, sender, status) } else { destination.node };
     let is_outside = node == NodeNumber::NONE;
     let mut underlay = Address::default();
     let (mut target, mut mtu) = (sender.identity, 0);
     // The rest is the same for all ways, because the verifier follows each of them to the end.
-    let (forward_to, point) = if !is_outside && !is_direct() {
+    let (forward_to, point) = if has_tunnel(node) {
         underlay = node_underlay(node).or_drop(OUT)?;
         mtu = tunnel_mtu(node, &flow);
         if !is_translated && mtu != 0 && is_too_big(ctx, &flow, mtu) {

@@ -28,7 +28,7 @@ use crate::state::masquerade::{
     MasqueradeClient, Translation, masquerade_source, may_be_masquerade_reply, reverse_masquerade,
 };
 use crate::state::metrics::count;
-use crate::state::tables::{endpoint, ipcache_entry, is_error_of_tunnelled, is_unused, sender_entry};
+use crate::state::tables::{endpoint, has_tunnel, ipcache_entry, is_unused, sender_entry};
 
 const IN: Direction = Direction::Ingress;
 
@@ -83,7 +83,7 @@ fn cache_node_flow(ctx: &TcContext, flow: &Flow, generation: u32, hook: Hook) {
 /// the node of the packet's source.
 #[inline(always)]
 fn is_behind_tunnel(flow: &Flow, node: NodeNumber) -> bool {
-    !is_direct() && (node != NodeNumber::NONE || is_error_of_tunnelled(flow))
+    has_tunnel(node) || flow.is_error() && has_tunnel(ipcache_entry(&flow.origin).node)
 }
 
 #[inline(always)]
@@ -152,11 +152,12 @@ fn to_node(ctx: &TcContext) -> Outcome {
     if sender.identity == identity::HOST {
         return spoofed;
     }
-    if is_direct() && sender.identity == identity::REMOTE_NODE && is_probe(&flow) {
+    let is_tunnelled = has_tunnel(sender.node);
+    if is_direct() && !is_tunnelled && sender.identity == identity::REMOTE_NODE && is_probe(&flow) {
         reply_to_probe(ctx, &flow).or_drop(IN)?;
         return Ok(to_underlay(interface(ctx)));
     }
-    if (is_direct() || sender.node == NodeNumber::NONE) && is_held(ctx, &flow, Hook::FromUplink, None) {
+    if !is_tunnelled && is_held(ctx, &flow, Hook::FromUplink, None) {
         return Ok(DROP);
     }
     if let Translation::To(client) = reverse_masquerade(&mut flow) {

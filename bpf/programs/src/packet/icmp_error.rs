@@ -8,11 +8,12 @@ use landbridge_bpf_verdict::{
     packet::{ETHERNET_LEN, TYPE_IPV4, protocol},
 };
 
-use crate::config::{is_direct, router, router6};
+use crate::config::{router, router6};
 use crate::packet::events;
 use crate::packet::frame::set_host_packet;
 use crate::packet::tunnel::{node_underlay, tunnel_mtu};
 use crate::state::metrics::count;
+use crate::state::tables::has_tunnel;
 
 /// Updates the kernel's checksum over the whole packet after a write.
 pub const BPF_F_RECOMPUTE_CSUM: u64 = 1;
@@ -36,7 +37,7 @@ pub fn is_too_big(ctx: &TcContext, flow: &Flow, mtu: u32) -> bool {
 /// [`Reason::NO_TUNNEL_ENDPOINT`] if the node is unknown.
 #[inline(always)]
 pub fn tunnel_mtu_error(ctx: &TcContext, flow: &Flow, node: NodeNumber) -> Result<Option<IcmpError>, Reason> {
-    if is_direct() || node == NodeNumber::NONE {
+    if !has_tunnel(node) {
         return Ok(None);
     }
     node_underlay(node)?;

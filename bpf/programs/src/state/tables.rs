@@ -9,8 +9,9 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Address, BlockEntry, BlockKey, Direction, Endpoint, IpcacheEntry, IpcacheLine, NODE_ADDRESSES_LEN,
-    NODES_LEN, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, Reason, identity,
+    Address, BlockEntry, BlockKey, Direction, ENCRYPTED_LEN, Endpoint, IpcacheEntry, IpcacheLine,
+    NODE_ADDRESSES_LEN, NODES_LEN, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet,
+    Reason, identity,
 };
 use landbridge_bpf_verdict::{
     Decision, Flow, Ipcache, PolicyQuery, Rules, identity as addresses,
@@ -19,7 +20,7 @@ use landbridge_bpf_verdict::{
     range_verdict, range_verdicts, sender, verdicts,
 };
 
-use crate::config::cluster_shift;
+use crate::config::{cluster_shift, is_direct};
 
 /// A [`BlockKey`] without its prefix length.
 #[repr(C)]
@@ -48,6 +49,8 @@ static NODE_ADDRESSES: HashMap<
     { NODE_ADDRESSES_LEN as usize },
     { BPF_F_NO_PREALLOC as usize },
 > = HashMap::new();
+#[btf_map]
+static ENCRYPTED: LpmTrie<Address, u32, { ENCRYPTED_LEN as usize }> = LpmTrie::new();
 #[btf_map]
 static NODES: Array<NodeEntry, { NODES_LEN as usize }> = Array::new();
 #[btf_map]
@@ -241,6 +244,25 @@ pub fn sender_entry(address: &Address) -> IpcacheEntry {
 #[inline(always)]
 pub fn is_error_of_tunnelled(flow: &Flow) -> bool {
     flow.is_error() && ipcache_entry(&flow.origin).node != NodeNumber::NONE
+}
+
+/// Returns the node if an address is the underlay address of one whose traffic is encrypted, and [`NodeNumber::NONE`] for the
+/// pod CIDRs of their clusters.
+#[inline(always)]
+pub fn encrypted(address: &Address) -> Option<NodeNumber> {
+    ENCRYPTED.get(&Key::new(128, *address)).map(|node| NodeNumber(*node))
+}
+
+/// Whether packets to and from a node take the tunnel. With direct routing, those are the encrypted ones.
+#[inline(always)]
+pub fn has_tunnel(node: NodeNumber) -> bool {
+    if is_direct() { is_encrypted_global(node.0) != 0 } else { node != NodeNumber::NONE }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_encrypted_global(node: u32) -> u64 {
+    u64::from(node != 0 && NODES.get(node).is_some_and(|node| encrypted(&node.underlay).is_some()))
 }
 
 #[inline(always)]

@@ -4,7 +4,8 @@ use anyhow::{Context as _, anyhow};
 use landbridge_api::admin::{
     AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse, DescribeClusterRequest,
     DescribeClusterResponse, GetStatusRequest, GetStatusResponse, RemovePeerRequest, RemovePeerResponse,
-    RequestCertificateRequest, RequestCertificateResponse, SignCertificateRequest, SignCertificateResponse,
+    RequestCertificateRequest, RequestCertificateResponse, SetEncryptionRequest, SignCertificateRequest,
+    SignCertificateResponse,
 };
 use landbridge_api::invites::join_client::JoinClient;
 use landbridge_output::escaped_lines;
@@ -72,6 +73,14 @@ calls! {
 }
 
 impl Api {
+    /// Only administrators can do that.
+    pub(super) async fn set_encryption(&self, request: SetEncryptionRequest) -> Result<(), Status> {
+        let Self::Admin(cluster) = self else {
+            return Err(Status::permission_denied("an invite cannot change a connection"));
+        };
+        cluster.api.clone().set_encryption(request).await.map(drop)
+    }
+
     /// Turns an error of the API into one that names the cluster.
     pub(super) fn error(&self, status: &Status) -> anyhow::Error {
         match self {

@@ -5,6 +5,8 @@
 use anyhow::bail;
 use landbridge_api::admin::DescribeClusterResponse;
 
+use super::Encryption;
+
 /// Returns whether the clusters are connected already, so that only certificates and addresses are renewed.
 ///
 /// # Errors
@@ -44,6 +46,22 @@ pub(super) fn check(near: &DescribeClusterResponse, far: &DescribeClusterRespons
             )
         }
     }
+}
+
+/// Checks that both clusters can encrypt, if they have to.
+pub(super) fn check_encryption(
+    clusters: [&DescribeClusterResponse; 2],
+    wanted: Option<Encryption>,
+) -> anyhow::Result<()> {
+    if let Some(old) = clusters.iter().find(|cluster| wanted == Some(Encryption::On) && !cluster.can_encrypt)
+    {
+        bail!(
+            "cluster {} cannot encrypt with its version {}: upgrade it, or use --encryption off in a private network",
+            old.name,
+            old.version
+        );
+    }
+    Ok(())
 }
 
 #[cfg(test)]

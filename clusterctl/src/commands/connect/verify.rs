@@ -1,8 +1,9 @@
 //! Decides from the measurements of all nodes whether two clusters are connected.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_api::admin::{GetStatusResponse, NodeStatus, Path};
+use landbridge_kvstore_schema::EncryptionMode;
 
 /// One cluster, and how it sees the other one.
 #[derive(Clone, Copy)]
@@ -20,6 +21,8 @@ pub(super) struct Proof {
     pub(super) paths: usize,
     /// The shortest and the longest round-trip time.
     pub(super) round_trips: String,
+    /// The kinds of devices that encrypt. Empty without encryption.
+    pub(super) wireguard: Vec<String>,
     /// Nodes that were not checked, because their agents do not report.
     pub(super) missing_nodes: Vec<String>,
 }
@@ -33,6 +36,15 @@ pub(super) struct Proof {
 /// A phrase for each thing that is missing.
 pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<String>> {
     let mut missing = Vec::new();
+    let [mode, other_mode] = modes(clusters);
+    if mode != other_mode {
+        let [near, far] = clusters.map(|status| &status.cluster);
+        return Err(vec![format!(
+            "{OTHER_MODES}: it is {} in {near}, and {} in {far}",
+            mode.name(),
+            other_mode.name()
+        )]);
+    }
     let mut round_trips = Vec::new();
     let mut records = Vec::new();
     let mut missing_nodes = Vec::new();
@@ -53,17 +65,72 @@ pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<Str
         let others = view.status.nodes.iter().filter(|node| !node.reporting);
         missing_nodes.extend(others.map(|node| node.name.clone()));
     }
+    // Without a session, no path works.
+    let is_synced = records.len() == clusters.len();
+    if let Err(sessions) = sessions(clusters, mode, mode == EncryptionMode::On)
+        && is_synced
+    {
+        return Err(sessions);
+    }
     if !missing.is_empty() {
         return Err(missing);
     }
+    let devices = clusters.into_iter().flat_map(reporting).map(|node| node.wireguard.clone());
+    let devices: BTreeSet<_> = devices.filter(|_| mode == EncryptionMode::On).collect();
     let (shortest, longest) = (round_trips.iter().min(), round_trips.iter().max());
     let millis = |micros: Option<&u32>| f64::from(*micros.unwrap_or(&0)) / 1_000.0;
     Ok(Proof {
         records: records.join(", "),
         paths: 2 * clusters.map(|status| reporting(status).count()).iter().product::<usize>(),
         round_trips: format!("round-trip time {:.2} to {:.2} ms", millis(shortest), millis(longest)),
+        wireguard: devices.into_iter().collect(),
         missing_nodes,
     })
+}
+
+/// Returns the errors of [`verify`] for paths without a response. `None` without any.
+pub(super) fn silent_paths(clusters: [&GetStatusResponse; 2]) -> Option<Vec<String>> {
+    let silent = views(clusters)
+        .into_iter()
+        .flat_map(|view| reporting(view.status).filter_map(move |node| view.round_trips(node).err()));
+    Some(silent.filter(|text| text.contains(NO_RESPONSE)).collect::<Vec<_>>()).filter(|all| !all.is_empty())
+}
+
+/// Returns the mode of encryption that each cluster has for the other.
+pub(super) fn modes(clusters: [&GetStatusResponse; 2]) -> [EncryptionMode; 2] {
+    views(clusters).map(|view| {
+        let peer = view.status.peers.iter().find(|peer| peer.name == view.other.cluster);
+        peer.and_then(|peer| EncryptionMode::from_name(&peer.encryption)).unwrap_or_default()
+    })
+}
+
+/// Checks that every node has a mode for the other cluster, and perhaps a session with each of its nodes that reports.
+pub(super) fn sessions(
+    clusters: [&GetStatusResponse; 2],
+    mode: EncryptionMode,
+    are_needed: bool,
+) -> Result<(), Vec<String>> {
+    let check = |view: View<'_>, node: &NodeStatus| {
+        let (name, other) = (&node.name, &view.other.cluster);
+        let paths = node.encrypted_paths.iter().find(|paths| paths.cluster == *other);
+        if paths.map_or("off", |paths| &paths.mode) != mode.name() {
+            return Some(format!("node {name} {NOT_FOLLOWED} {} for cluster {other}", mode.name()));
+        }
+        let paths = paths.filter(|_| are_needed)?;
+        if node.wireguard.is_empty() {
+            return Some(format!("node {name} has no WireGuard device"));
+        }
+        let lacks_one = (paths.sessions as usize) < reporting(view.other).count();
+        lacks_one.then(|| match &paths.missing[..] {
+            [] => format!("node {name} does not know all nodes of cluster {other}"),
+            missing => format!("node {name} {NO_HANDSHAKE} {}", missing.join(", ")),
+        })
+    };
+    let missing = views(clusters)
+        .into_iter()
+        .flat_map(|view| reporting(view.status).filter_map(move |node| check(view, node)));
+    let missing: Vec<_> = missing.collect();
+    if missing.is_empty() { Ok(()) } else { Err(missing) }
 }
 
 /// Returns the nodes whose last report still mentions the other cluster from an earlier connection.
@@ -155,12 +222,31 @@ impl View<'_> {
 
 const NO_RESPONSE: &str = "gets no response from";
 const LARGE_PACKETS: &str = "full-size packets do not pass";
+const NO_HANDSHAKE: &str = "gets no WireGuard handshake from";
+const NOT_FOLLOWED: &str = "does not have the encryption";
+const OTHER_MODES: &str = "the clusters disagree about encryption";
 
-/// Returns the next step for the errors of [`verify`].
-pub(super) fn advice(missing: &[String]) -> &'static str {
+/// Joins the first errors of [`verify`], and adds the next step.
+pub(super) fn with_advice(missing: &[String]) -> String {
+    const SHOWN: usize = 10;
+    let more = missing.len().checked_sub(SHOWN + 1).map(|more| format!("{} more", more + 1));
+    let all: Vec<_> =
+        missing.iter().take(SHOWN).cloned().chain(more).chain([advice(missing).to_owned()]).collect();
+    all.join("; ")
+}
+
+fn advice(missing: &[String]) -> &'static str {
     let has = |phrase| missing.iter().any(|text| text.contains(phrase));
-    if has(NO_RESPONSE) {
-        "allow the tunnel between all nodes of both clusters (UDP port 8472 by default), or the pod CIDRs with direct routing"
+    if has(OTHER_MODES) {
+        "choose one with --encryption"
+    } else if has(NO_HANDSHAKE) {
+        "allow UDP to these addresses and ports, at least in one direction. A node behind NAT needs an ExternalIP, or a forwarded \
+         port in its annotation landbridge.io/public-address"
+    } else if has(NOT_FOLLOWED) {
+        "check that its agent runs, and has the version of the apiserver"
+    } else if has(NO_RESPONSE) {
+        "without encryption, allow the tunnel between all nodes of both clusters (UDP port 8472 by default), or the pod CIDRs with \
+         direct routing; across NAT, only --encryption on works"
     } else if has(LARGE_PACKETS) {
         "set --mtu of all agents (chart value `MTU`) to the size that the network between the clusters carries"
     } else {

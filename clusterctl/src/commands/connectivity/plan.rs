@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use landbridge_api::admin::GetStatusResponse;
 use serde::Serialize;
 
 use super::probe::{GUARDED_PORT, OPEN_PORT, Probe};
@@ -41,6 +42,7 @@ pub(super) enum Kind {
     PolicyDenies,
     LargeSegments,
     Fragments,
+    Encryption,
 }
 
 impl Kind {
@@ -54,6 +56,7 @@ impl Kind {
             Self::PolicyDenies => "a policy denies",
             Self::LargeSegments => "full-size TCP packets",
             Self::Fragments => "fragmented UDP packets",
+            Self::Encryption => "encryption",
         }
     }
 
@@ -70,6 +73,7 @@ impl Kind {
             Self::LargeSegments | Self::Fragments => {
                 "if small packets pass, `clusterctl status` names the MTU of the path"
             }
+            Self::Encryption => "`clusterctl explain M0314` says what WireGuard needs",
         }
     }
 }
@@ -82,7 +86,9 @@ pub(super) struct Check {
     /// `CLUSTER/NODE`.
     pub(super) from: String,
     pub(super) to: String,
-    pub(super) probe: Probe,
+    /// `None` if the node reports the result.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) probe: Option<Probe>,
 }
 
 /// Returns the checks of one pod of the cluster `own`.
@@ -91,7 +97,13 @@ pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> V
     let is_usable = |address: &&IpAddr| pod.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4());
     let mut checks = Vec::new();
     let mut add = |kind, between_clusters, to: String, probe| {
-        checks.push(Check { kind, between_clusters, from: format!("{}/{}", own.name, pod.node), to, probe });
+        checks.push(Check {
+            kind,
+            between_clusters,
+            from: format!("{}/{}", own.name, pod.node),
+            to,
+            probe: Some(probe),
+        });
     };
     let answer =
         |address: &IpAddr, port, clusters| Probe::Answer { to: SocketAddr::new(*address, port), clusters };
@@ -143,6 +155,42 @@ pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> V
     checks
 }
 
+/// Checks that each node encrypts where it has to, with the errors. Such a node drops plain packets, so what passes is encrypted.
+pub(super) fn encryption(status: &GetStatusResponse) -> Vec<(Check, Option<String>)> {
+    let modes = status
+        .peers
+        .iter()
+        .map(|peer| (&peer.name, &peer.encryption))
+        .chain([(&status.cluster, &status.encryption)]);
+    let mut checks = Vec::new();
+    for (cluster, _) in modes.filter(|(_, mode)| !["", "off"].contains(&mode.as_str())) {
+        for node in status.nodes.iter().filter(|node| node.reporting) {
+            let error = match node
+                .encrypted_paths
+                .iter()
+                .find(|paths| paths.cluster == *cluster && paths.mode == "on")
+            {
+                None => Some("the node sends plain packets".to_owned()),
+                Some(_) if node.wireguard.is_empty() => Some("the node has no WireGuard device".to_owned()),
+                Some(paths) => (paths.sessions < paths.nodes)
+                    .then(|| format!("no session with {}", paths.missing.join(", "))),
+            };
+            let (from, to) = (format!("{}/{}", status.cluster, node.name), format!("cluster {cluster}"));
+            checks.push((
+                Check {
+                    kind: Kind::Encryption,
+                    between_clusters: *cluster != status.cluster,
+                    from,
+                    to,
+                    probe: None,
+                },
+                error,
+            ));
+        }
+    }
+    checks
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -174,7 +222,12 @@ mod tests {
         ];
         let targets = |pod: usize, kind| -> Vec<String> {
             let checks = checks(&all, &all[0], &all[0].pods[pod]);
-            checks.iter().filter(|check| check.kind == kind).map(|check| check.probe.target()).collect()
+            checks
+                .iter()
+                .filter(|check| check.kind == kind)
+                .flat_map(|check| &check.probe)
+                .map(Probe::target)
+                .collect()
         };
         assert_eq!(targets(0, Kind::Pod), ["10.2.0.1:8080"]);
         assert_eq!(targets(0, Kind::PolicyDenies), [""; 0]);

@@ -43,6 +43,7 @@ pub(super) struct Values {
     enable_ipv4_masquerade: bool,
     policy_audit_mode: bool,
     host_firewall: HostFirewall,
+    encryption: Encryption,
     proxy: Proxy,
     dns_proxy: DnsProxy,
     hubble: Hubble,
@@ -63,6 +64,22 @@ pub(super) struct Values {
 struct Proxy {
     enabled: bool,
     resources: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Encryption {
+    enabled: bool,
+    r#type: EncryptionType,
+    #[schemars(pattern(r"^[0-9]+[smhd]$"))]
+    key_lifetime: String,
+    user_space_resources: Map<String, Value>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum EncryptionType {
+    Wireguard,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -103,6 +120,8 @@ struct ClusterMesh {
 #[serde(deny_unknown_fields)]
 struct StoreAccess {
     service: StoreService,
+    #[serde(rename = "publicURLs")]
+    public_urls: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -466,6 +485,7 @@ mod tests {
             ("cluster.id=256", "256 is not in 1 to 255"),
             ("cluster.id=x", "cluster.id: invalid type"),
             ("cleanup=true", "clusterctl uninstall"),
+            ("encryption.type=ipsec", "expected `wireguard`"),
             ("routingMode=magic", "`tunnel` or `native`"),
             ("ipam.operator.clusterPoolIPv4PodCIDRList={}", "cannot find the range"),
             ("ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0}", "invalid range"),

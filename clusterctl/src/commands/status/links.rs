@@ -5,22 +5,24 @@ use std::collections::BTreeMap;
 use landbridge_api::admin::{GetStatusResponse, LinkStatus};
 use landbridge_output::{Tone, escaped, table};
 
-use crate::terminal::cells::millis;
+use crate::terminal::cells::{encryption, millis};
 
 /// With more pairs, only those with a problem get a line, and only so many of them.
 const MAX_ROWS: usize = 15;
 
 /// What both clusters of a pair say.
 #[derive(Default)]
-struct Pair {
+struct Pair<'a> {
     /// The paths of both directions together.
     link: LinkStatus,
+    directions: Vec<&'a LinkStatus>,
     /// Such as "a cannot read b".
     store_problems: Vec<String>,
 }
 
-impl Pair {
-    fn add(&mut self, other: &LinkStatus) {
+impl<'a> Pair<'a> {
+    fn add(&mut self, other: &'a LinkStatus) {
+        self.directions.push(other);
         let link = &mut self.link;
         let counts =
             [&mut link.paths, &mut link.unreachable, &mut link.lossy, &mut link.slow, &mut link.unproven];
@@ -46,7 +48,7 @@ impl Pair {
             .reduce(|all, clause| format!("{all}, {clause}"))
     }
 
-    fn row(&self, [one, other]: [&str; 2]) -> [String; 5] {
+    fn row(&self, [one, other]: [&str; 2]) -> [String; 6] {
         let good = if self.link.paths == 0 { "unknown".to_owned() } else { Tone::Good.paint("ok") };
         let stores = self.store_problems.join(", ");
         [
@@ -59,13 +61,14 @@ impl Pair {
                 format!("{} %", self.link.loss_percent)
             },
             if stores.is_empty() { Tone::Good.paint("synced") } else { Tone::Bad.paint(escaped(&stores)) },
+            encryption(self.directions.iter().copied()),
         ]
     }
 }
 
 /// Returns the table; nothing without connected clusters.
 pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
-    let mut pairs: BTreeMap<[&str; 2], Pair> = BTreeMap::new();
+    let mut pairs: BTreeMap<[&str; 2], Pair<'_>> = BTreeMap::new();
     for cluster in clusters {
         let links: BTreeMap<_, _> = cluster.links.iter().map(|link| (&link.cluster, link)).collect();
         for peer in &cluster.peers {
@@ -84,15 +87,15 @@ pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
             }
         }
     }
-    let is_shown = |pair: &Pair| {
+    let is_shown = |pair: &Pair<'_>| {
         pairs.len() <= MAX_ROWS || pair.bad_paths().is_some() || !pair.store_problems.is_empty()
     };
     let shown: Vec<_> = pairs.iter().filter(|(_, pair)| is_shown(pair)).collect();
     let rows: Vec<_> = shown.iter().take(MAX_ROWS).map(|(names, pair)| pair.row(**names)).collect();
-    let mut lines = Vec::from_iter(
-        (!rows.is_empty())
-            .then(|| table(&["CLUSTERS", "PODS' PATH", "ROUND TRIP", "LOSS", "RECORDS"], &rows)),
-    );
+    let mut lines =
+        Vec::from_iter((!rows.is_empty()).then(|| {
+            table(&["CLUSTERS", "PODS' PATH", "ROUND TRIP", "LOSS", "RECORDS", "ENCRYPTION"], &rows)
+        }));
     lines.extend(
         (shown.len() > rows.len())
             .then(|| format!("{} more pairs of clusters have problems", shown.len() - rows.len())),

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ClusterEncryption;
 use crate::cilium::go_json::{self, Zero};
 use crate::cilium::key::{Keyspace, cluster_config_key};
 use crate::cluster::{ClusterId, ClusterName, MaxClusters};
@@ -31,6 +32,8 @@ pub struct Capabilities {
     /// Whether services are exported through the MCS API. `None` from writers that do not support it.
     pub service_exports_enabled: Option<bool>,
     pub endpoint_slices_export_mode: EndpointSlicesExportMode,
+    /// For the agents that read this store. Cilium does not have the field, and ignores it.
+    pub encryption: Option<ClusterEncryption>,
 }
 
 /// Which records have the endpoints of global services (Cilium 1.20, CFP-41953).
@@ -74,6 +77,7 @@ impl ClusterConfig {
                 max_connected_clusters: Zero(capabilities.max_connected_clusters),
                 service_exports_enabled: capabilities.service_exports_enabled,
                 endpoint_slices_export_mode: Zero(export_mode),
+                landbridge_encryption: capabilities.encryption.clone(),
             }),
         })
     }
@@ -112,6 +116,8 @@ struct WireCapabilities {
     service_exports_enabled: Option<bool>,
     #[serde(skip_serializing_if = "Zero::is_zero")]
     endpoint_slices_export_mode: Zero<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    landbridge_encryption: Option<ClusterEncryption>,
 }
 
 impl Wire {
@@ -141,6 +147,7 @@ impl Wire {
                 max_connected_clusters,
                 service_exports_enabled: capabilities.service_exports_enabled,
                 endpoint_slices_export_mode,
+                encryption: capabilities.landbridge_encryption,
             },
         })
     }

@@ -35,7 +35,7 @@ pub struct Node {
     pub labels: BTreeMap<String, String>,
     /// Annotations of the Kubernetes node.
     pub annotations: BTreeMap<String, String>,
-    /// WireGuard public key in base64; empty for none. Landbridge does not use it.
+    /// WireGuard public key in base64; empty for none.
     pub wireguard_public_key: String,
     /// Changes with each boot; IPsec keys depend on it. Empty if unknown.
     pub boot_id: String,

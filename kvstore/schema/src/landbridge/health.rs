@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::{LandbridgeRecord, is_default, key};
-use crate::{Area, ClusterName, DrainedPart, IpPrefix, LandbridgeKey, NamespacedName, ObjectName};
+use crate::{
+    Area, ClusterName, DrainedPart, EncryptionMode, IpPrefix, LandbridgeKey, NamespacedName, ObjectName,
+};
 
 /// State of a node, measured by its agent.
 ///
@@ -61,6 +63,8 @@ pub struct NodeReport {
     pub faults: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub proxy: ProxyState,
+    #[serde(skip_serializing_if = "is_default")]
+    pub encryption: EncryptionReport,
     /// In audit mode, traffic that policies would deny is reported but not dropped.
     pub policy_audit_mode: bool,
     /// The same for host policies alone.
@@ -78,6 +82,53 @@ pub struct NodeReport {
     /// Serial number of the CA that the agent uses: it trusts the CA, which has signed the certificate.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub used_ca: String,
+}
+
+/// The state of WireGuard on a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct EncryptionReport {
+    /// `None` while the node has no device that works.
+    pub device: Option<WireGuardKind>,
+    /// The clusters whose mode is not "off".
+    pub clusters: BTreeMap<ClusterName, EncryptedPaths>,
+    /// The first nodes that have not confirmed the next key of this one, as `cluster/node`.
+    pub key_waits_for: Vec<String>,
+    /// One sentence each. Not more than a few.
+    pub problems: Vec<String>,
+}
+
+/// What runs WireGuard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum WireGuardKind {
+    Kernel,
+    UserSpace,
+}
+
+impl WireGuardKind {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Kernel => "kernel",
+            Self::UserSpace => "user space",
+        }
+    }
+}
+
+/// The sessions of a node with the nodes of one cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct EncryptedPaths {
+    pub mode: EncryptionMode,
+    pub nodes: u32,
+    /// Nodes with a valid session.
+    pub sessions: u32,
+    /// Nodes without one that probes do not show as unreachable.
+    pub unready: u32,
+    /// The first nodes without one, such as "b1 at 192.0.2.1:51871".
+    pub missing: Vec<String>,
+    /// The longest time without a handshake. WireGuard makes one every two minutes.
+    pub oldest_handshake_seconds: u32,
 }
 
 /// The state of a node's proxy.

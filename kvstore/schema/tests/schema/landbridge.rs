@@ -5,11 +5,11 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
 use landbridge_kvstore_schema::{
-    Affinity, Area, BalanceAlgorithm, ClusterName, DropCount, Entity, ExternalAccess, Failover, Grantee,
-    HostPort, Invite, LabelExpression, LabelKey, LabelOperator, LandbridgeKey, LandbridgeRecord,
-    LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, NamedPort,
-    NamespacedName, NodeReport, ObjectName, PathReport, Peer, Policy, PolicyPeer, PolicyPort, PolicyRule,
-    PortName, Protocol, RateLimits, Selector, TrafficPolicy, Validity, agent_certificate_key,
+    Affinity, Area, BalanceAlgorithm, ClusterName, DropCount, EncryptionMode, Entity, ExternalAccess,
+    Failover, Grantee, HostPort, Invite, LabelExpression, LabelKey, LabelOperator, LandbridgeKey,
+    LandbridgeRecord, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService,
+    NamedPort, NamespacedName, NodeReport, ObjectName, PathReport, Peer, Policy, PolicyPeer, PolicyPort,
+    PolicyRule, PortName, Protocol, RateLimits, Selector, TrafficPolicy, Validity, agent_certificate_key,
     certificate_request_key, count_backends, load_balancer_ips_key, node_port_key, service_address_key,
     signed_certificate_key,
 };
@@ -229,6 +229,7 @@ fn json_of_pods_peers_and_reports_is_stable() {
     );
 
     let peer = Peer {
+        encryption: EncryptionMode::Off,
         id: 2,
         endpoints: vec!["https://172.30.2.1:2379".to_owned()],
         ca_certificate: "PEM".to_owned(),

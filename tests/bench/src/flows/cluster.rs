@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use landbridge_lab::{Deployment, Lab, LabName, LabSpec, PodWiring, Process, Programs};
+use landbridge_lab::{Deployment, Flags, Lab, LabName, LabSpec, PodWiring, Process, Programs};
 
 use crate::datapath::load::{LoadResult, Mode, client};
 use crate::usage;
@@ -65,7 +65,8 @@ impl Cluster {
         let manifests = MANIFESTS.replace("$NODE", &node).replace("$PODS", &pods.to_string());
         fs::write(folder.join("cluster.yaml"), manifests.replace("$ADDRESS", &address.to_string()))?;
         let programs = Programs::beside_this()?;
-        let deployment = Deployment::start_with(lab, name, &programs, &folder, flags)?;
+        let deployment =
+            Deployment::start_with(lab, name, &programs, &folder, Flags { agents: flags, apiservers: &[] })?;
         let cluster = Self { deployment, lab: Rc::clone(lab), node };
         cluster.run_client(&["load", "await", &cluster.address("server")?.to_string(), "1"])?;
         Ok(cluster)

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use etcd_client::{Certificate, Client, ConnectOptions, GetOptions, TlsOptions};
-use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord, Layout, Peer, StoreEndpoints, used_ca_key};
+use landbridge_kvstore_schema::{
+    ClusterName, EncryptionMode, LandbridgeRecord, Layout, Peer, StoreEndpoints, used_ca_key,
+};
 use landbridge_lab::{Etcd, EtcdMember};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustix::thread::disable_transparent_huge_pages;
@@ -160,6 +162,7 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
     for Access { name, id, url, pod_cidr, credentials, .. } in peers {
         credentials.write(&data_dir.join("peers").join(name.as_str()))?;
         let peer = Peer {
+            encryption: EncryptionMode::Off,
             id: (*id).into(),
             endpoints: vec![url.clone()],
             ca_certificate: credentials.ca.clone(),

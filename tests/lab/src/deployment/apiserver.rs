@@ -30,6 +30,7 @@ pub(super) fn start_all(
     spec: &ClusterSpec,
     programs: &Programs,
     manifests: &Path,
+    flags: &[&str],
 ) -> Result<Vec<Apiserver>, DeploymentError> {
     let nodes = if nodes.len() < REPLICAS { &nodes[..1] } else { &nodes[..REPLICAS] };
     let socket =
@@ -65,7 +66,7 @@ pub(super) fn start_all(
         command.arg("--service-cidr").arg(service_cidrs[first..].join(","));
         let addresses = ClusterAddresses::new(spec.number, spec.pod_cidr_number);
         command.args(["--load-balancer-pool", &addresses.load_balancer_pool()]);
-        command.args(["--external-ips=true", "--external-ip-cidr", "198.51.100.0/28"]);
+        command.args(["--external-ips=true", "--external-ip-cidr", "198.51.100.0/28"]).args(flags);
         if nodes.len() > 1 {
             command.args(["--name", node.name(), "--replicas", &list]);
         }

@@ -98,7 +98,7 @@ impl Mesh {
         addresses.map(|address| IpPrefix::host(*address)).collect()
     }
 
-    /// Computes numbers and marks of the changed nodes. Returns `None` if numbers are scarce.
+    /// Computes numbers and marks of the changed nodes. Returns `None` if numbers are scarce, or guards may change.
     fn compute_nodes(
         &mut self,
         nodes: &[NodeChange],
@@ -110,6 +110,10 @@ impl Mesh {
         }
         let before = || nodes.iter().filter_map(|change| change.before.as_ref());
         let after = || nodes.iter().filter_map(|change| change.after.as_ref());
+        if after().any(|node| self.changes_guards(node)) {
+            return None;
+        }
+        part.encrypted.extend(self.encrypted_entries(before()));
         part.nodes.extend(self.with_numbers(before()).map(|(number, node)| (number, self.node_entry(node))));
         // As in a computation of everything, the nodes of this cluster come first.
         let (local, others): (Vec<_>, Vec<_>) =
@@ -117,6 +121,7 @@ impl Mesh {
         for node in local.into_iter().chain(others) {
             desired.nodes.insert(self.numbers.add(node)?, self.node_entry(node));
         }
+        desired.encrypted.extend(self.encrypted_entries(after()));
         for gone in nodes.iter().filter(|change| change.after.is_none()) {
             self.numbers.release(&gone.name);
         }

@@ -19,7 +19,8 @@ use crate::{Mesh, Problem, ServiceSpec, policy};
 
 impl Mesh {
     pub(super) fn node_entry(&self, node: &MeshNode) -> NodeEntry {
-        NodeEntry { mtu: self.path_mtus.get(&node.name.cluster).map_or(0, u32::from), ..numbers::entry(node) }
+        let limits = [self.path_mtus.get(&node.name.cluster), self.encryption.mtu(node)];
+        NodeEntry { mtu: limits.into_iter().flatten().min().map_or(0, u32::from), ..numbers::entry(node) }
     }
 
     /// Leaves out this node, and others without a number.

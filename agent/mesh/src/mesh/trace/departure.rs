@@ -81,7 +81,12 @@ impl Mesh {
             steps: Vec::new(),
             arrival: None,
         };
-        let route = way.packet.route(maps, is_direct, question.sender != Sender::Node);
+        let (is_of_pod, is_encrypted) = (question.sender != Sender::Node, self.is_encrypted(address));
+        let route = match way.packet.route(maps, is_direct && !is_encrypted, is_of_pod) {
+            Ok(Route::Outside) if is_encrypted && is_of_pod => Ok(Route::Tunnel(destination)),
+            Ok(Route::Outside) if self.is_guarded(address) => Err(Reason::UNENCRYPTED),
+            route => route,
+        };
         let Some(source) = self.source_address(&question.sender, address, route.ok()) else {
             let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
             let text = format!("the sender has no {family} address, and {address} is one");
@@ -177,6 +182,7 @@ impl Mesh {
         let address = IpAddr::from(destination);
         let receiver = Named(way.receiver.as_ref(), destination);
         let passed = |text: String| Step::passed(StepKind::Route, text);
+        let is_encrypted = self.is_encrypted(address);
         if let Some(node) = &way.node
             && !self.local.is_this_node(node)
             && !self.reachability.is_reachable(node)
@@ -184,7 +190,11 @@ impl Mesh {
             let text = format!("node {node} does not answer the health probes of this node");
             let advice = format!(
                 "check that {node} runs, and that the network between the nodes forwards its packets{}",
-                if matches!(route, Ok(Route::Tunnel(_))) { " (VXLAN, UDP port 8472)" } else { "" }
+                match route {
+                    _ if is_encrypted => " (WireGuard, UDP port 51871)",
+                    Ok(Route::Tunnel(_)) => " (VXLAN, UDP port 8472)",
+                    _ => "",
+                }
             );
             return Step::failed(StepKind::Route, None, text, advice);
         }
@@ -203,14 +213,22 @@ impl Mesh {
         let limit =
             limit.map(|mtu| format!("; the path forwards packets of up to {mtu} bytes")).unwrap_or_default();
         let node = way.node.as_ref().map(|node| format!("node {node}")).unwrap_or_default();
+        let encryption = match self.encryption.device {
+            _ if !is_encrypted => "not encrypted".to_owned(),
+            Some(device) => format!("encrypted with WireGuard ({})", device.name()),
+            None => "encrypted with WireGuard".to_owned(),
+        };
         match route {
             Ok(Route::SameNode) => passed(format!("{receiver} is on the same node")),
-            Ok(Route::Tunnel(underlay)) => {
-                passed(format!("tunnel to {node} at {} for {receiver}{limit}", IpAddr::from(underlay)))
+            Ok(Route::Tunnel(underlay)) => passed(format!(
+                "tunnel to {node} at {} for {receiver}, {encryption}{limit}",
+                IpAddr::from(underlay)
+            )),
+            Ok(Route::Direct) => {
+                passed(format!("direct routing to {node} for {receiver}, {encryption}{limit}"))
             }
-            Ok(Route::Direct) => passed(format!("direct routing to {node} for {receiver}{limit}")),
             Ok(Route::Outside) if matches!(way.receiver, Some(AddressName::Node(_))) => {
-                passed(format!("through the network of the nodes to {receiver}"))
+                passed(format!("through the network of the nodes to {receiver}, not encrypted"))
             }
             Ok(Route::Outside) => {
                 passed(format!("{address} is outside of the mesh: the node's network forwards it"))
@@ -224,6 +242,13 @@ impl Mesh {
                 };
                 let advice = "call a port that the Service declares".to_owned();
                 Step::failed(StepKind::Route, Some(Reason::NO_SERVICE_BACKEND), text, advice)
+            }
+            Err(Reason::UNENCRYPTED) => {
+                let text = format!(
+                    "no node has {address}, and its pod CIDR gets no plain packets: it is or was that of an encrypted cluster"
+                );
+                let advice = format!("clusterctl peers {}", self.local.cluster);
+                Step::failed(StepKind::Route, Some(Reason::UNENCRYPTED), text, advice)
             }
             Err(reason) => {
                 let text = format!("the node has no address of {node} for a tunnel");

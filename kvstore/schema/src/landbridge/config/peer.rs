@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::landbridge::{LandbridgeRecord, folder, key};
-use crate::{Area, ClusterName, IpPrefix, KeyPrefix, LandbridgeKey};
+use crate::landbridge::{LandbridgeRecord, folder, is_default, key};
+use crate::{Area, ClusterName, EncryptionMode, IpPrefix, KeyPrefix, LandbridgeKey};
 
 const PEERS: &str = "peers";
 const PEER_KEYS: &str = "peer-keys";
@@ -40,6 +40,8 @@ pub struct Peer {
     /// URLs of its flow relay. Empty if this cluster may not read its flows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub flow_relays: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub encryption: EncryptionMode,
 }
 
 impl LandbridgeRecord for Peer {}

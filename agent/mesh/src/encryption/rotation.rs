@@ -1,0 +1,73 @@
+//! Decides when this node may use its next key: WireGuard has only one at a time.
+//!
+//! ```text
+//! publish the next key ─► ask each agent whether its device has it ─► all say yes ─► switch
+//! ```
+//!
+//! An agent has to run at that moment, because it moves the address to the new key. So answers have to be fresh.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use crate::NodeRef;
+
+const ANSWER_LIFETIME: Duration = Duration::from_secs(2);
+/// Questions are repeated quickly at first, while the key is on its way through the stores.
+const FAST_TIME: Duration = Duration::from_secs(10);
+const FAST_INTERVAL: Duration = Duration::from_millis(200);
+const SLOW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The change to one key.
+#[derive(Clone, Debug)]
+pub struct Rotation {
+    started: Instant,
+    next_question: Instant,
+    answers: BTreeMap<NodeRef, Instant>,
+    missing: BTreeSet<NodeRef>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RotationStep {
+    /// Asks these nodes, which may be none.
+    Ask(BTreeSet<NodeRef>),
+    Switch,
+}
+
+impl Rotation {
+    pub const fn new(now: Instant) -> Self {
+        Self { started: now, next_question: now, answers: BTreeMap::new(), missing: BTreeSet::new() }
+    }
+
+    pub fn on_answer(&mut self, now: Instant, node: NodeRef) {
+        self.answers.insert(node, now);
+    }
+
+    /// `reachable` are the nodes that would lose traffic without the key. Others learn it from their store.
+    pub fn step<'a>(&mut self, now: Instant, reachable: impl Iterator<Item = &'a NodeRef>) -> RotationStep {
+        let reachable: Vec<_> = reachable.collect();
+        if reachable.iter().all(|node| self.answers.contains_key(node)) {
+            // Only now, or a node that does not answer would keep all others busy.
+            self.answers.retain(|_, at| now - *at < ANSWER_LIFETIME);
+            self.next_question = now;
+        }
+        self.missing =
+            reachable.into_iter().filter(|node| !self.answers.contains_key(node)).cloned().collect();
+        if self.missing.is_empty() {
+            return RotationStep::Switch;
+        }
+        if now < self.next_question {
+            return RotationStep::Ask(BTreeSet::new());
+        }
+        self.next_question = now + if now - self.started < FAST_TIME { FAST_INTERVAL } else { SLOW_INTERVAL };
+        RotationStep::Ask(self.missing.clone())
+    }
+
+    pub const fn next_question(&self) -> Instant {
+        self.next_question
+    }
+
+    /// The nodes without an answer, once they have had two seconds for it.
+    pub fn waits_for(&self, now: Instant) -> impl Iterator<Item = &NodeRef> {
+        self.missing.iter().filter(move |_| now - self.started >= ANSWER_LIFETIME)
+    }
+}

@@ -1,0 +1,294 @@
+//! WireGuard between nodes: the task that owns the node's keys, its device, and the routes into it.
+//!
+//! ```text
+//! reconciler ─ EncryptionPlan ─► Encryptor ─┬─► keys ──────► state directory, store
+//!                                           ├─► routes ────► tunnel packets go into the device
+//!                                           ├─► device ────► kernel, or landbridge-wireguard
+//!                                           └─► key_checks ◄─► other agents
+//! ```
+//!
+//! - `agent/mesh` decides about peers and about the moment of a new key.
+//! - The device, its peers and the routes stay when the agent stops. Nothing changes before the store is read.
+//! - A failure here stops traffic, but reveals none: the reconciler has attached programs that drop plain packets.
+
+mod device;
+mod key_checks;
+mod keys;
+mod routes;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use landbridge_agent_mesh::{EncryptionPlan, NodeRef, Peers, Rotation, RotationStep};
+use landbridge_kvstore_client::KvClient;
+use landbridge_kvstore_schema::EncryptionReport;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::block_in_place;
+use tokio::time::sleep_until;
+use tracing::{info, warn};
+
+use self::device::{Device, DeviceOpener};
+pub(crate) use self::device::{DeviceSettings, WireGuardMode};
+use self::key_checks::{KeyChecks, Message};
+use self::keys::KeyFiles;
+use self::routes::TunnelRoutes;
+use crate::datapath::reconciler::NewWireGuard;
+use crate::health::Health;
+use crate::host::netlink::{Netlink, NetlinkError, Notifications};
+use crate::host::node_network::WIREGUARD_INTERFACE;
+
+/// How often the device is read and compared while nothing happens.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The same while a handshake is expected. A node with a new key has no traffic until its handshake is seen.
+const FAST_INTERVAL: Duration = Duration::from_millis(40);
+/// How long that lasts after a question about a key, or after the change of this node's.
+const ATTENTION_TIME: Duration = Duration::from_secs(4);
+/// Steps take at most a part of the time, however many nodes change.
+const PAUSE_FACTOR: u32 = 3;
+/// Nodes in [`EncryptionReport::key_waits_for`].
+const FEW: usize = 5;
+
+/// What the task reads, and its way to the reconciler.
+pub(crate) struct Inputs {
+    pub(crate) plans: watch::Receiver<Option<Arc<EncryptionPlan>>>,
+    pub(crate) health: watch::Receiver<Health>,
+    pub(crate) reconciler: mpsc::Sender<NewWireGuard>,
+}
+
+pub(crate) struct Encryptor {
+    this: NodeRef,
+    inputs: Inputs,
+    netlink: Netlink,
+    notifications: Notifications,
+    keys: KeyFiles,
+    opener: DeviceOpener,
+    device: Option<Device>,
+    routes: TunnelRoutes,
+    peers: Peers,
+    checks: KeyChecks,
+    /// Set while the next key is published.
+    rotation: Option<Rotation>,
+    attentive_until: Instant,
+    next_audit: Instant,
+    /// Since when steps fail, and why.
+    failure: Option<(Instant, String)>,
+    /// Whether the kernel is known to have nothing of this task.
+    is_clean: bool,
+    report: watch::Sender<EncryptionReport>,
+}
+
+impl Encryptor {
+    /// Reads the node's keys, or creates the first one. A key is replaced after `lifetime`, unless that is zero.
+    ///
+    /// # Errors
+    /// If the state directory is not writable.
+    pub(crate) fn new(
+        this: NodeRef,
+        (state_dir, lifetime): (&Path, Duration),
+        settings: DeviceSettings,
+        inputs: Inputs,
+    ) -> anyhow::Result<(Self, watch::Receiver<EncryptionReport>)> {
+        let keys = block_in_place(|| KeyFiles::open(state_dir, &this, lifetime))?;
+        let ((report, reports), now) = (watch::channel(EncryptionReport::default()), Instant::now());
+        let task = Self {
+            this,
+            inputs,
+            netlink: Netlink::connect()?,
+            notifications: Notifications::of_links_and_rules()?,
+            peers: Peers::new(keys.endpoints().clone()),
+            keys,
+            opener: DeviceOpener::new(settings),
+            device: None,
+            routes: TunnelRoutes::default(),
+            checks: KeyChecks::default(),
+            rotation: None,
+            attentive_until: now,
+            next_audit: now,
+            failure: None,
+            is_clean: false,
+            report,
+        };
+        Ok((task, reports))
+    }
+
+    /// Runs until the future is dropped.
+    pub(crate) async fn run(mut self, store: KvClient) -> anyhow::Result<()> {
+        let publishing = self.keys.publisher(store, &self.this.node, self.inputs.plans.clone());
+        let stepping = async {
+            loop {
+                let (begin, plan) = (Instant::now(), self.inputs.plans.borrow_and_update().clone());
+                let plan = match plan {
+                    Some(plan) => {
+                        self.step(&plan).await;
+                        plan
+                    }
+                    None => Arc::default(),
+                };
+                self.wait(&plan, Instant::now() + begin.elapsed().min(FAST_INTERVAL) * PAUSE_FACTOR).await;
+            }
+        };
+        tokio::select! {
+            () = publishing => Ok(()),
+            () = stepping => Ok(()),
+        }
+    }
+
+    /// Answers other agents until the next step is due, which is not before `earliest`.
+    async fn wait(&mut self, plan: &EncryptionPlan, earliest: Instant) {
+        let now = Instant::now();
+        let (attempt, is_expected) = self.peers.next_attempt().filter(|_| self.device.is_some()).unzip();
+        let is_fast = is_expected == Some(true) || now < self.attentive_until;
+        let retry = self.failure.as_ref().map(|(since, _)| now + (now - *since).max(FAST_INTERVAL));
+        let question = self.rotation.as_ref().map(Rotation::next_question).filter(|_| retry.is_none());
+        let due =
+            [attempt.filter(|_| retry.is_none()), retry, question, is_fast.then(|| now + FAST_INTERVAL)];
+        let mut due = due.into_iter().flatten().fold(now + IDLE_INTERVAL, Instant::min);
+        loop {
+            tokio::select! {
+                () = sleep_until(due.max(earliest).into()) => return,
+                Ok(()) = self.inputs.plans.changed() => due = now,
+                () = self.notifications.changed() => due = if self.is_clean { due } else { now },
+                (from, message) = self.checks.receive() => {
+                    let Some((node, _)) = plan.required().find(|(_, node)| node.router == Some(from)) else { continue };
+                    match (message, &mut self.rotation) {
+                        (Message::Question(key), _) if self.failure.is_none() && self.peers.knows(node, key) => {
+                            self.attentive_until = Instant::now() + ATTENTION_TIME;
+                            self.checks.send(from, Message::Answer(key));
+                        }
+                        (Message::Answer(key), Some(rotation)) if self.keys.public().next == Some(key) => {
+                            rotation.on_answer(Instant::now(), node.clone());
+                        }
+                        _ => continue,
+                    }
+                    due = due.min(Instant::now() + FAST_INTERVAL);
+                }
+            }
+        }
+    }
+
+    async fn step(&mut self, plan: &EncryptionPlan) {
+        // A key that cannot be saved must not stop the traffic.
+        let rotated = self.rotate(plan);
+        let updated = if plan.clusters.is_empty() {
+            self.remove_device(plan).await
+        } else {
+            self.update_device(plan).await
+        };
+        let (now, error) = (Instant::now(), updated.and(rotated).err().map(|error| format!("{error:#}")));
+        match (&error, &self.failure) {
+            (Some(error), known) if known.as_ref().is_none_or(|(_, known)| known != error) => {
+                warn!(error, "WireGuard is not up to date, retrying");
+            }
+            (None, Some(_)) => info!("WireGuard is up to date again"),
+            _ => {}
+        }
+        self.failure = error.map(|error| (self.failure.as_ref().map_or(now, |(since, _)| *since), error));
+        let waits_for = self.rotation.iter().flat_map(|rotation| rotation.waits_for(now)).take(FEW);
+        self.report.send_replace(EncryptionReport {
+            device: self.device.as_ref().map(Device::kind),
+            clusters: self.peers.paths(now, plan, &self.inputs.health.borrow().reachability),
+            key_waits_for: waits_for.map(ToString::to_string).collect(),
+            problems: self
+                .failure
+                .iter()
+                .map(|(_, error)| error.clone())
+                .chain(self.peers.problems())
+                .collect(),
+        });
+    }
+
+    /// Creates the next key when it is due, and changes to it when all others are ready.
+    fn rotate(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
+        let (now, current) = (Instant::now(), self.keys.public().current);
+        if self.keys.public().next.is_none() && (self.keys.is_old() || plan.retired.keys.contains(&current)) {
+            block_in_place(|| self.keys.create_next())?;
+        }
+        let Some(next) = self.keys.public().next.filter(|_| plan.published == Some(self.keys.public()))
+        else {
+            self.rotation = None;
+            return Ok(());
+        };
+        let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
+        let is_forced = plan.retired.forced.contains(&current);
+        let needed = plan
+            .required()
+            .filter(|(name, node)| !is_forced && node.router.is_some() && reachability.is_reachable(name));
+        match self.rotation.get_or_insert_with(|| Rotation::new(now)).step(now, needed.map(|(name, _)| name))
+        {
+            RotationStep::Ask(nodes) => {
+                let routers = nodes.iter().filter_map(|node| plan.nodes.get(node)?.router);
+                routers.for_each(|router| self.checks.send(router, Message::Question(next)));
+            }
+            RotationStep::Switch => {
+                block_in_place(|| self.keys.use_next())?;
+                info!(key = %next, "the node has a new WireGuard key");
+                (self.rotation, self.attentive_until) = (None, now + ATTENTION_TIME);
+            }
+        }
+        Ok(())
+    }
+
+    async fn update_device(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
+        self.is_clean = false;
+        let is_audit = Instant::now() >= self.next_audit;
+        let link = self.netlink.interface(WIREGUARD_INTERFACE).await?;
+        if self
+            .device
+            .take_if(|device| !link.is_some_and(|link| link.index == device.index() && link.up))
+            .is_some()
+        {
+            warn!(interface = WIREGUARD_INTERFACE, "interface is gone or down, setting it up again");
+        }
+        if is_audit || self.device.is_none() {
+            self.next_audit = Instant::now() + IDLE_INTERVAL * 2;
+            self.routes.reload(&self.netlink).await?;
+            block_in_place(|| self.keys.save_endpoints(self.peers.learned()));
+        }
+        // An error here must not keep a removed node in the device.
+        let blocked = self.routes.block_others(&self.netlink, plan).await;
+        let mut device = match self.device.take() {
+            Some(device) => device,
+            None => self.open_device().await?,
+        };
+        if device.set_key(self.keys.private()).await? {
+            self.peers.restart(Instant::now());
+        }
+        let actual = device.peers().await?;
+        device
+            .change(&self.peers.step(Instant::now(), (&self.this, self.keys.public()), plan, &actual))
+            .await?;
+        let index = self.device.insert(device).index();
+        self.routes.lead_into(&self.netlink, plan, index).await?;
+        self.opener.set_kernel_parameters()?;
+        self.checks.open().context("cannot open the UDP port where agents confirm keys")?;
+        Ok(blocked?)
+    }
+
+    async fn open_device(&mut self) -> anyhow::Result<Device> {
+        let device = self.opener.open(&self.netlink, self.keys.private()).await?;
+        let (reply, attached) = oneshot::channel();
+        // The reconciler ends only with the agent.
+        let _ = self.inputs.reconciler.send((device.kind(), reply)).await;
+        attached.await??;
+        Ok(device)
+    }
+
+    async fn remove_device(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
+        if !self.is_clean {
+            (self.device, self.routes, self.checks) = Default::default();
+            self.peers.step(Instant::now(), (&self.this, self.keys.public()), plan, &[]);
+            clean_up(&self.netlink).await?;
+            self.is_clean = true;
+        }
+        self.opener.collect_ended_processes();
+        Ok(())
+    }
+}
+
+/// Removes the interface, and the routes and rules for it. A process that the agent has started ends then.
+pub(crate) async fn clean_up(netlink: &Netlink) -> Result<(), NetlinkError> {
+    netlink.remove_link(WIREGUARD_INTERFACE).await?;
+    routes::remove_all(netlink).await
+}

@@ -1,0 +1,278 @@
+//! The WireGuard interface: that of the kernel, or else one of `landbridge-wireguard`.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, io};
+
+use anyhow::{Context as _, bail, ensure};
+use landbridge_agent_mesh::{DevicePeer, PeerChange};
+use landbridge_bpf_maps::{WIREGUARD_MARK, WIREGUARD_PORT};
+use landbridge_kvstore_schema::WireGuardKind;
+use landbridge_wireguard::PrivateKey;
+use landbridge_wireguard::control::{Reply, Request};
+use rustix::io::Errno;
+use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
+use socket2::{Domain, Socket, Type};
+use tokio::task::block_in_place;
+use tokio::time::sleep;
+use tracing::info;
+
+use crate::host::netlink::{Interface, InterfaceKind, KernelWireGuard, Netlink};
+use crate::host::node_network::WIREGUARD_INTERFACE;
+use crate::host::{sysctl, tun};
+
+/// With `rp_filter`, the kernel drops packets from an interface without any address.
+const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 76, 66);
+/// Longest wait for a new process.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Room for the packets of 10 ms at some Gbit/s, while the process waits for a CPU.
+const SOCKET_BYTES: usize = 4 << 20;
+
+/// What may run WireGuard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum WireGuardMode {
+    /// The kernel if it can, otherwise user space
+    Auto,
+    Kernel,
+    /// `landbridge-wireguard`. It needs /dev/net/tun, and more CPU
+    UserSpace,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct DeviceSettings {
+    pub(crate) mode: WireGuardMode,
+    /// Shared with `landbridge-wireguard`.
+    pub(crate) folder: PathBuf,
+    pub(crate) mtu: u32,
+    pub(crate) has_ipv6: bool,
+}
+
+pub(super) struct Device {
+    index: u32,
+    key: PrivateKey,
+    backend: Backend,
+}
+
+enum Backend {
+    Kernel(KernelWireGuard),
+    /// With the folder of the process.
+    UserSpace(PathBuf),
+}
+
+impl Device {
+    pub(super) const fn index(&self) -> u32 {
+        self.index
+    }
+
+    pub(super) const fn kind(&self) -> WireGuardKind {
+        match self.backend {
+            Backend::Kernel(_) => WireGuardKind::Kernel,
+            Backend::UserSpace(_) => WireGuardKind::UserSpace,
+        }
+    }
+
+    /// Returns whether the key is another one than before.
+    pub(super) async fn set_key(&mut self, key: &PrivateKey) -> anyhow::Result<bool> {
+        let is_new = *key != self.key;
+        if is_new {
+            self.key = key.clone();
+            self.write_key().await?;
+        }
+        Ok(is_new)
+    }
+
+    async fn write_key(&mut self) -> anyhow::Result<()> {
+        match &mut self.backend {
+            Backend::Kernel(kernel) => kernel.set_key(&self.key).await.with_context(port_advice),
+            Backend::UserSpace(_) => self.ask(&Request::SetKey(self.key.clone())).map(drop),
+        }
+    }
+
+    pub(super) async fn peers(&mut self) -> anyhow::Result<Vec<DevicePeer>> {
+        match &mut self.backend {
+            Backend::Kernel(kernel) => kernel.peers().await.context("cannot read the peers of WireGuard"),
+            Backend::UserSpace(_) => Ok(self.ask(&Request::Read)?.peers),
+        }
+    }
+
+    pub(super) async fn change(&mut self, changes: &[PeerChange]) -> anyhow::Result<()> {
+        match &mut self.backend {
+            _ if changes.is_empty() => Ok(()),
+            Backend::Kernel(kernel) => {
+                kernel.change(changes).await.context("cannot change the peers of WireGuard")
+            }
+            Backend::UserSpace(_) => self.ask(&Request::Change(changes.to_vec())).map(drop),
+        }
+    }
+
+    fn ask(&self, request: &Request) -> anyhow::Result<Reply> {
+        let Backend::UserSpace(folder) = &self.backend else { bail!("the kernel has no process") };
+        let reply = block_in_place(|| request.send(folder, &[])).context(NO_REPLY)?;
+        ensure!(
+            reply.interface == Some(self.index),
+            "landbridge-wireguard has a successor, which gets a new interface"
+        );
+        Ok(reply)
+    }
+}
+
+const NO_REPLY: &str = "landbridge-wireguard does not respond: restart it";
+
+fn port_advice() -> String {
+    format!(
+        "cannot open UDP port {WIREGUARD_PORT} for WireGuard: remove what else uses it, such as cilium_wg0"
+    )
+}
+
+/// Takes over or creates the device, and starts the process if nothing else has.
+pub(super) struct DeviceOpener {
+    settings: DeviceSettings,
+    /// The processes that this agent has started.
+    children: Vec<Child>,
+}
+
+impl DeviceOpener {
+    pub(super) const fn new(settings: DeviceSettings) -> Self {
+        Self { settings, children: Vec::new() }
+    }
+
+    /// Returns a device that is up and has the key. One that exists keeps its peers and sessions.
+    pub(super) async fn open(&mut self, netlink: &Netlink, key: &PrivateKey) -> anyhow::Result<Device> {
+        self.collect_ended_processes();
+        let link = match netlink.interface(WIREGUARD_INTERFACE).await? {
+            Some(link) if self.can_keep(&link)? => link,
+            _ => {
+                netlink.remove_link(WIREGUARD_INTERFACE).await?;
+                self.create(netlink, key).await?
+            }
+        };
+        let backend = match link.kind {
+            InterfaceKind::WireGuard => Backend::Kernel(KernelWireGuard::connect(link.index)?),
+            _ => Backend::UserSpace(self.settings.folder.clone()),
+        };
+        let mut device = Device { index: link.index, key: key.clone(), backend };
+        device.write_key().await?;
+        self.set_kernel_parameters()?;
+        if !link.up || link.mtu != self.settings.mtu {
+            // The kernel's device opens its port now.
+            netlink.set_up(link.index, Some(self.settings.mtu)).await.with_context(port_advice)?;
+        }
+        netlink.add_unused_address(link.index, UNUSED_ADDRESS).await?;
+        Ok(device)
+    }
+
+    pub(super) fn set_kernel_parameters(&self) -> Result<(), sysctl::SysctlError> {
+        if self.settings.has_ipv6 {
+            sysctl::disable_link_local_address(WIREGUARD_INTERFACE)?;
+        }
+        sysctl::set_ipv6(WIREGUARD_INTERFACE, self.settings.has_ipv6)?;
+        // The route back to a node leads to the uplink, for all but tunnel packets.
+        sysctl::accept_asymmetric_routes(WIREGUARD_INTERFACE)
+    }
+
+    pub(super) fn collect_ended_processes(&mut self) {
+        self.children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+    }
+
+    fn can_keep(&mut self, link: &Interface) -> anyhow::Result<bool> {
+        Ok(match (link.kind, self.settings.mode) {
+            (InterfaceKind::WireGuard, mode) => mode != WireGuardMode::UserSpace,
+            (_, WireGuardMode::Kernel) => false,
+            _ => {
+                link.mtu == self.settings.mtu
+                    && self.process()?.is_some_and(|reply| reply.interface == Some(link.index))
+            }
+        })
+    }
+
+    async fn create(&mut self, netlink: &Netlink, key: &PrivateKey) -> anyhow::Result<Interface> {
+        let mode = self.settings.mode;
+        if mode != WireGuardMode::UserSpace && netlink.add_wireguard(WIREGUARD_INTERFACE).await? {
+            info!(interface = WIREGUARD_INTERFACE, "WireGuard runs in the kernel");
+            return Ok(netlink.existing(WIREGUARD_INTERFACE).await?);
+        }
+        ensure!(
+            mode != WireGuardMode::Kernel,
+            "the kernel has no WireGuard: load its module, or use --wireguard auto"
+        );
+        let socket = udp_socket(WIREGUARD_PORT).with_context(port_advice)?;
+        socket.set_mark(WIREGUARD_MARK)?;
+        set_socket_recv_buffer_size_force(&socket, SOCKET_BYTES)?;
+        set_socket_send_buffer_size_force(&socket, SOCKET_BYTES)?;
+        let file = tun::open(WIREGUARD_INTERFACE, tun::Kind::Ip).context(
+            "the kernel has no WireGuard, and /dev/net/tun cannot be used: load the module wireguard or tun",
+        )?;
+        self.start_process().await?;
+        let link = netlink.existing(WIREGUARD_INTERFACE).await?;
+        let start =
+            Request::Start { interface: link.index, mtu: self.settings.mtu.try_into()?, key: key.clone() };
+        block_in_place(|| start.send(&self.settings.folder, &[file.as_fd(), socket.as_fd()]))
+            .context(NO_REPLY)?;
+        Ok(link)
+    }
+
+    /// The state of the process. `None` if none runs, or one that an earlier version of the agent has started.
+    fn process(&mut self) -> anyhow::Result<Option<Reply>> {
+        use io::ErrorKind::{TimedOut, WouldBlock};
+        match block_in_place(|| Request::Read.send(&self.settings.folder, &[])) {
+            Ok(reply) => {
+                Ok(Some(reply)
+                    .filter(|reply| reply.is_supervised || reply.version == env!("CARGO_PKG_VERSION")))
+            }
+            Err(error) if matches!(error.kind(), TimedOut | WouldBlock) => {
+                // It holds the port, so that no successor could start.
+                self.children.iter_mut().try_for_each(Child::kill)?;
+                Err(error).context(NO_REPLY)
+            }
+            Err(_) => Ok(None),
+        }
+    }
+
+    async fn start_process(&mut self) -> anyhow::Result<()> {
+        if self.process()?.is_some() {
+            return Ok(());
+        }
+        let program = env::current_exe()?.with_file_name("landbridge-wireguard");
+        let mut command = Command::new(&program);
+        // Signals for the agent's group do not reach it.
+        command
+            .arg("--dir")
+            .arg(&self.settings.folder)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .process_group(0);
+        let child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+        info!(pid = child.id(), "started WireGuard in user space");
+        self.children.push(child);
+        let deadline = Instant::now() + START_TIMEOUT;
+        while self.process()?.is_none() {
+            ensure!(
+                Instant::now() < deadline,
+                "{} does not start, or has another version than the agent",
+                program.display()
+            );
+            sleep(Duration::from_millis(10)).await;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a socket at a port of all addresses, of both IP families if the kernel has them. It does not block.
+pub(super) fn udp_socket(port: u16) -> io::Result<Socket> {
+    let new = |domain| Socket::new(domain, Type::DGRAM.nonblocking(), None);
+    let (socket, any) = match new(Domain::IPV6) {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) => {
+            (new(Domain::IPV4)?, IpAddr::from(Ipv4Addr::UNSPECIFIED))
+        }
+        socket => (
+            socket.and_then(|socket| socket.set_only_v6(false).map(|()| socket))?,
+            Ipv6Addr::UNSPECIFIED.into(),
+        ),
+    };
+    socket.bind(&SocketAddr::new(any, port).into())?;
+    Ok(socket)
+}

@@ -1,0 +1,64 @@
+//! Lets agents ask each other whether they have a key. A datagram has one byte for its kind, and the key.
+//!
+//! It counts only if it comes from the tunnel, which proves the router address of its sender.
+
+use std::future::pending;
+use std::io;
+use std::net::IpAddr;
+
+use landbridge_bpf_maps::KEY_CHECK_PORT;
+use landbridge_kvstore_schema::PublicKey;
+use socket2::SockRef;
+use tokio::net::UdpSocket;
+
+use super::device::udp_socket;
+use crate::host::node_network::OVERLAY_INTERFACE;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Message {
+    /// Does your device have this key of mine?
+    Question(PublicKey),
+    /// Yes, and I watch for its handshake.
+    Answer(PublicKey),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct KeyChecks(Option<UdpSocket>);
+
+impl KeyChecks {
+    /// Opens the socket, unless it is open.
+    pub(super) fn open(&mut self) -> io::Result<()> {
+        if self.0.is_none() {
+            let socket = udp_socket(KEY_CHECK_PORT)?;
+            socket.bind_device(Some(OVERLAY_INTERFACE.as_bytes()))?;
+            self.0 = Some(UdpSocket::from_std(socket.into())?);
+        }
+        Ok(())
+    }
+
+    /// Questions are repeated, so a message may get lost.
+    pub(super) fn send(&self, to: IpAddr, message: Message) {
+        let (kind, PublicKey(key)) = match message {
+            Message::Question(key) => (b'?', key),
+            Message::Answer(key) => (b'!', key),
+        };
+        if let Some(socket) = &self.0 {
+            let to = std::net::SocketAddr::new(to, KEY_CHECK_PORT);
+            let _ = SockRef::from(socket).send_to(&[&[kind][..], &key].concat(), &to.into());
+        }
+    }
+
+    /// Waits for a message. It is safe to cancel.
+    pub(super) async fn receive(&self) -> (IpAddr, Message) {
+        let Some(socket) = &self.0 else { return pending().await };
+        loop {
+            let mut datagram = [0; 33];
+            let Ok((33, from)) = socket.recv_from(&mut datagram).await else { continue };
+            match datagram {
+                [b'?', key @ ..] => return (from.ip().to_canonical(), Message::Question(PublicKey(key))),
+                [b'!', key @ ..] => return (from.ip().to_canonical(), Message::Answer(PublicKey(key))),
+                _ => {}
+            }
+        }
+    }
+}

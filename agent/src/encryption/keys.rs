@@ -1,0 +1,159 @@
+//! The node's WireGuard keys in the state directory. Only the public ones leave it.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use std::{fs, io};
+
+use anyhow::Context as _;
+use landbridge_agent_mesh::{EncryptionPlan, NodeRef};
+use landbridge_daemon::chain;
+use landbridge_kvstore_client::{ClientError, KvClient};
+use landbridge_kvstore_schema::{LandbridgeRecord as _, NodeKeys, ObjectName};
+use landbridge_wireguard::PrivateKey;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::{debug, warn};
+
+use crate::host::files;
+
+const KEYS: &str = "wireguard-keys.json";
+const ENDPOINTS: &str = "wireguard-endpoints.json";
+/// How often keys that the record of the node lacks are compared with the store.
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Keys {
+    /// A copy of the disk must not give another node the same key.
+    node: String,
+    current: PrivateKey,
+    next: Option<PrivateKey>,
+    created: SystemTime,
+}
+
+impl Keys {
+    fn public(&self) -> NodeKeys {
+        NodeKeys { current: self.current.public(), next: self.next.as_ref().map(PrivateKey::public) }
+    }
+}
+
+pub(super) struct KeyFiles {
+    folder: PathBuf,
+    keys: Keys,
+    public: watch::Sender<NodeKeys>,
+    lifetime: Duration,
+    endpoints: BTreeMap<IpAddr, SocketAddr>,
+}
+
+impl KeyFiles {
+    pub(super) fn open(folder: &Path, node: &NodeRef, lifetime: Duration) -> anyhow::Result<Self> {
+        let (path, node) = (folder.join(KEYS), node.to_string());
+        let found = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            // A new key replaces an unreadable one.
+            text => serde_json::from_slice::<Keys>(
+                &text.with_context(|| format!("cannot read {}", path.display()))?,
+            )
+            .ok(),
+        };
+        let keys = if let Some(keys) = found.filter(|keys| keys.node == node) {
+            keys
+        } else {
+            let keys =
+                Keys { node, current: PrivateKey::generate()?, next: None, created: SystemTime::now() };
+            write(folder, &keys)?;
+            keys
+        };
+        let endpoints =
+            fs::read(folder.join(ENDPOINTS)).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        let (folder, public) = (folder.to_owned(), watch::Sender::new(keys.public()));
+        Ok(Self { folder, keys, public, lifetime, endpoints: endpoints.unwrap_or_default() })
+    }
+
+    pub(super) const fn private(&self) -> &PrivateKey {
+        &self.keys.current
+    }
+
+    pub(super) fn public(&self) -> NodeKeys {
+        *self.public.borrow()
+    }
+
+    /// Whether the key has reached its lifetime. That is up to a tenth shorter, so that nodes take turns.
+    pub(super) fn is_old(&self) -> bool {
+        let lifetime =
+            self.lifetime.saturating_sub(self.lifetime / 2560 * u32::from(self.public().current.0[0]));
+        !lifetime.is_zero() && self.keys.created.elapsed().is_ok_and(|age| age >= lifetime)
+    }
+
+    pub(super) fn create_next(&mut self) -> anyhow::Result<()> {
+        self.replace(Keys { next: Some(PrivateKey::generate()?), ..self.keys.clone() })
+    }
+
+    pub(super) fn use_next(&mut self) -> anyhow::Result<()> {
+        let current = self.keys.next.clone().context("there is no next key")?;
+        self.replace(Keys { current, next: None, created: SystemTime::now(), node: self.keys.node.clone() })
+    }
+
+    fn replace(&mut self, keys: Keys) -> anyhow::Result<()> {
+        write(&self.folder, &keys)?;
+        self.public.send_replace(keys.public());
+        self.keys = keys;
+        Ok(())
+    }
+
+    /// Where other nodes were, as of the last [`KeyFiles::save_endpoints`].
+    pub(super) const fn endpoints(&self) -> &BTreeMap<IpAddr, SocketAddr> {
+        &self.endpoints
+    }
+
+    /// Without them, a node behind NAT needs 15 s to notice that this one has a new device.
+    pub(super) fn save_endpoints(&mut self, endpoints: &BTreeMap<IpAddr, SocketAddr>) {
+        if *endpoints != self.endpoints {
+            self.endpoints.clone_from(endpoints);
+            let text = serde_json::to_vec(endpoints).unwrap_or_default();
+            if let Err(error) = files::replace(&self.folder.join(ENDPOINTS), &text, 0o644) {
+                warn!(%error, "endpoints of other nodes not saved");
+            }
+        }
+    }
+
+    /// Returns the task that keeps the public keys in the store. It ends with this value.
+    pub(super) fn publisher(
+        &self,
+        store: KvClient,
+        node: &ObjectName,
+        plans: watch::Receiver<Option<Arc<EncryptionPlan>>>,
+    ) -> impl Future<Output = ()> + use<> {
+        let (mut public, key) = (self.public.subscribe(), NodeKeys::key(node).to_string());
+        async move {
+            loop {
+                let keys = *public.borrow_and_update();
+                let is_published = plans.borrow().as_ref().is_some_and(|plan| plan.published == Some(keys));
+                // The status names nodes without a key, where one is needed.
+                if !is_published && let Err(error) = publish(&store, &key, keys).await {
+                    debug!(error = chain(&error), "WireGuard key not published, retrying");
+                }
+                if matches!(timeout(PUBLISH_INTERVAL, public.changed()).await, Ok(Err(_))) {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+async fn publish(store: &KvClient, key: &str, keys: NodeKeys) -> Result<(), ClientError> {
+    let value = keys.encode();
+    if store.get(key).await?.is_none_or(|stored| *stored.value != value) {
+        store.put(key, value, None).await?;
+    }
+    Ok(())
+}
+
+fn write(folder: &Path, keys: &Keys) -> anyhow::Result<()> {
+    let path = folder.join(KEYS);
+    files::replace(&path, &serde_json::to_vec(keys)?, 0o600)
+        .with_context(|| format!("cannot write {}", path.display()))
+}

@@ -1,0 +1,80 @@
+//! The routes that lead tunnel packets into WireGuard. Other packets to the same nodes stay outside.
+//!
+//! ```text
+//! 76: from all ipproto udp dport 8472 lookup 19522      172.30.2.1 dev lb_wg src 172.30.1.1
+//! 77: from all ipproto udp dport 8472 lookup 19523      unreachable 172.30.2.1        stays if lb_wg is deleted
+//! ```
+
+use landbridge_agent_mesh::EncryptionPlan;
+use landbridge_kvstore_schema::IpPrefix;
+
+use crate::host::netlink::{Netlink, NetlinkError};
+use crate::host::node_network::OVERLAY_PORT;
+use crate::host::routes::{self, Route, RouteTable};
+
+/// The priority of each rule, and its table.
+const INTO_DEVICE: (u32, u32) = (76, 0x4c42);
+const UNREACHABLE: (u32, u32) = (77, 0x4c43);
+
+/// Both tables, as the kernel has them.
+#[derive(Debug, Default)]
+pub(super) struct TunnelRoutes {
+    into_device: RouteTable,
+    unreachable: RouteTable,
+}
+
+impl TunnelRoutes {
+    pub(super) async fn reload(&mut self, netlink: &Netlink) -> Result<(), NetlinkError> {
+        self.into_device = routes::read(netlink, INTO_DEVICE.1).await?;
+        self.unreachable = routes::read(netlink, UNREACHABLE.1).await?;
+        Ok(())
+    }
+
+    /// Keeps the tunnel packets for encrypted nodes from all other interfaces.
+    pub(super) async fn block_others(
+        &mut self,
+        netlink: &Netlink,
+        plan: &EncryptionPlan,
+    ) -> Result<(), NetlinkError> {
+        let route = Route { interface: None, source: None, mtu: None };
+        let desired = plan.required().map(|(_, node)| (IpPrefix::host(node.underlay), route)).collect();
+        write(netlink, UNREACHABLE, &mut self.unreachable, &desired).await
+    }
+
+    pub(super) async fn lead_into(
+        &mut self,
+        netlink: &Netlink,
+        plan: &EncryptionPlan,
+        device: u32,
+    ) -> Result<(), NetlinkError> {
+        let desired = plan.required().filter(|(_, node)| node.source.is_some()).map(|(_, node)| {
+            (IpPrefix::host(node.underlay), Route { interface: Some(device), source: node.source, mtu: None })
+        });
+        write(netlink, INTO_DEVICE, &mut self.into_device, &desired.collect()).await
+    }
+}
+
+pub(super) async fn remove_all(netlink: &Netlink) -> Result<(), NetlinkError> {
+    for rule in [INTO_DEVICE, UNREACHABLE] {
+        write(netlink, rule, &mut routes::read(netlink, rule.1).await?, &RouteTable::new()).await?;
+    }
+    Ok(())
+}
+
+/// Changes a table, and has its rule for each IP family with a route. Returns the first error.
+async fn write(
+    netlink: &Netlink,
+    rule: (u32, u32),
+    actual: &mut RouteTable,
+    desired: &RouteTable,
+) -> Result<(), NetlinkError> {
+    let mut outcome = Ok(());
+    for change in routes::plan(desired, actual, |_, _| true) {
+        outcome = outcome.and(routes::apply(netlink, rule.1, change).await.map(|()| change.record(actual)));
+    }
+    for is_ipv4 in [true, false] {
+        let is_wanted = desired.keys().any(|prefix| prefix.network().is_ipv4() == is_ipv4);
+        outcome = outcome.and(netlink.set_port_rule((OVERLAY_PORT, is_ipv4), rule, is_wanted).await);
+    }
+    outcome
+}

@@ -1,0 +1,221 @@
+//! The kernel's WireGuard (`include/uapi/linux/wireguard.h`), and the rule that leads tunnels into it.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, SystemTime};
+
+use futures_util::StreamExt as _;
+use genetlink::GenetlinkHandle;
+use landbridge_agent_mesh::{DevicePeer, KEEPALIVE_SECONDS, PeerChange};
+use landbridge_bpf_maps::{WIREGUARD_MARK, WIREGUARD_PORT};
+use landbridge_kvstore_schema::PublicKey;
+use landbridge_wireguard::PrivateKey;
+use netlink_packet_generic::GenlMessage;
+use netlink_packet_wireguard::{
+    WireguardAddressFamily as Family, WireguardAllowedIp, WireguardAllowedIpAttr as AllowedIp,
+    WireguardAttribute as Attribute, WireguardCmd, WireguardMessage, WireguardPeer,
+    WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags as Flags,
+};
+use rtnetlink::LinkWireguard;
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::address::AddressScope;
+use rtnetlink::packet_route::route::RouteProtocol;
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
+use rtnetlink::packet_route::{AddressFamily, IpProtocol};
+use rustix::io::Errno;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Netlink, NetlinkError, errno, failed};
+
+/// Changes in one message. An attribute has room for 64 KiB.
+const CHANGES_PER_MESSAGE: usize = 128;
+
+impl Netlink {
+    /// Creates a WireGuard interface. Returns false if the kernel has none.
+    pub(crate) async fn add_wireguard(&self, name: &str) -> Result<bool, NetlinkError> {
+        match self
+            .add_link(LinkWireguard::new(name).build(), format!("create the WireGuard interface {name}"))
+            .await
+        {
+            Err(error) if Errno::from_io_error(&error.source) == Some(Errno::OPNOTSUPP) => Ok(false),
+            added => added.map(|()| true),
+        }
+    }
+
+    /// Adds an address that nothing uses, unless the interface has it.
+    pub(crate) async fn add_unused_address(&self, index: u32, address: Ipv4Addr) -> Result<(), NetlinkError> {
+        let mut request = self.handle.address().add(index, address.into(), 32);
+        request.message_mut().header.scope = AddressScope::Link;
+        match request.execute().await {
+            Err(error) if errno(&error) == Some(Errno::EXIST) => Ok(()),
+            added => added.map_err(failed(format!("add address {address} to interface {index}"))),
+        }
+    }
+
+    /// Adds or removes the rule that lets UDP packets to a port try a routing table first.
+    pub(crate) async fn set_port_rule(
+        &self,
+        (port, is_ipv4): (u16, bool),
+        (priority, table): (u32, u32),
+        is_wanted: bool,
+    ) -> Result<(), NetlinkError> {
+        let mut rule = RuleMessage::default();
+        rule.header.family = if is_ipv4 { AddressFamily::Inet } else { AddressFamily::Inet6 };
+        rule.header.action = RuleAction::ToTable;
+        rule.attributes = vec![
+            RuleAttribute::Priority(priority),
+            RuleAttribute::Table(table),
+            RuleAttribute::IpProtocol(IpProtocol::Udp),
+            RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
+            // systemd-networkd deletes the rules of other protocols when it restarts.
+            RuleAttribute::Protocol(RouteProtocol::Kernel),
+        ];
+        let outcome = if is_wanted {
+            let mut request = self.handle.rule().add();
+            *request.message_mut() = rule;
+            request.execute().await
+        } else {
+            self.handle.rule().del(rule).execute().await
+        };
+        match outcome {
+            Err(error) if is_wanted && errno(&error) == Some(Errno::EXIST) => Ok(()),
+            // Without IPv6 or without rules, a kernel has none to remove.
+            Err(error)
+                if !is_wanted
+                    && matches!(
+                        errno(&error),
+                        Some(Errno::NOENT | Errno::AFNOSUPPORT | Errno::OPNOTSUPP)
+                    ) =>
+            {
+                Ok(())
+            }
+            outcome => outcome.map_err(failed(format!("change the routing rule for UDP port {port}"))),
+        }
+    }
+}
+
+/// A WireGuard interface of the kernel.
+pub(crate) struct KernelWireGuard {
+    index: u32,
+    handle: GenetlinkHandle,
+    _connection: AbortOnDropHandle<()>,
+}
+
+impl KernelWireGuard {
+    pub(crate) fn connect(index: u32) -> io::Result<Self> {
+        let (connection, handle, _) = genetlink::new_connection()?;
+        Ok(Self { index, handle, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) })
+    }
+
+    /// Sessions go on if it has this key already.
+    pub(crate) async fn set_key(&mut self, key: &PrivateKey) -> io::Result<()> {
+        let settings = [
+            Attribute::PrivateKey(key.expose()),
+            Attribute::ListenPort(WIREGUARD_PORT),
+            Attribute::Fwmark(WIREGUARD_MARK),
+        ];
+        self.request(WireguardCmd::SetDevice, settings.into()).await.map(drop)
+    }
+
+    pub(crate) async fn change(&mut self, changes: &[PeerChange]) -> io::Result<()> {
+        for changes in changes.chunks(CHANGES_PER_MESSAGE) {
+            let peers = changes.iter().copied().flat_map(attributes_of).map(WireguardPeer).collect();
+            self.request(WireguardCmd::SetDevice, vec![Attribute::Peers(peers)]).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn peers(&mut self) -> io::Result<Vec<DevicePeer>> {
+        let mut all: Vec<DevicePeer> = Vec::new();
+        for attribute in self.request(WireguardCmd::GetDevice, Vec::new()).await? {
+            let Attribute::Peers(peers) = attribute else { continue };
+            for attribute in peers.into_iter().flat_map(|peer| peer.0) {
+                match (attribute, all.last_mut()) {
+                    // A peer may continue in the next message.
+                    (PeerAttribute::PublicKey(key), last)
+                        if last.as_ref().is_none_or(|last| last.key.0 != key) =>
+                    {
+                        all.push(DevicePeer {
+                            key: PublicKey(key),
+                            address: None,
+                            endpoint: None,
+                            handshake_age: None,
+                        });
+                    }
+                    (PeerAttribute::Endpoint(endpoint), Some(peer)) => peer.endpoint = Some(endpoint),
+                    (PeerAttribute::LastHandshake(time), Some(peer)) if time.seconds > 0 => {
+                        let time = Duration::new(
+                            time.seconds.unsigned_abs(),
+                            time.nano_seconds.try_into().unwrap_or(0),
+                        );
+                        peer.handshake_age =
+                            Some((SystemTime::UNIX_EPOCH + time).elapsed().unwrap_or_default());
+                    }
+                    (PeerAttribute::AllowedIps(allowed), Some(peer)) => {
+                        peer.address = peer.address.or_else(|| first_address(allowed));
+                    }
+                    _ => {}
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns the attributes of all replies.
+    async fn request(
+        &mut self,
+        cmd: WireguardCmd,
+        mut attributes: Vec<Attribute>,
+    ) -> io::Result<Vec<Attribute>> {
+        let flags = if cmd == WireguardCmd::GetDevice { NLM_F_DUMP } else { NLM_F_ACK };
+        attributes.insert(0, Attribute::IfIndex(self.index));
+        let mut message =
+            NetlinkMessage::from(GenlMessage::from_payload(WireguardMessage { cmd, attributes }));
+        message.header.flags = NLM_F_REQUEST | flags;
+        let (mut replies, mut found) =
+            (self.handle.request(message).await.map_err(io::Error::other)?, Vec::new());
+        while let Some(reply) = replies.next().await {
+            // A reply has the private key, which the error of its parser could quote.
+            match reply.map_err(|_| io::Error::other("the reply of the kernel is unreadable"))?.payload {
+                NetlinkPayload::InnerMessage(reply) => found.extend(reply.payload.attributes),
+                NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
+                _ => {}
+            }
+        }
+        Ok(found)
+    }
+}
+
+fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
+    let peer = |key: PublicKey, flags, rest: Vec<_>| {
+        [vec![PeerAttribute::PublicKey(key.0), PeerAttribute::Flags(flags)], rest].concat()
+    };
+    match change {
+        PeerChange::Set { key, address, endpoint } => {
+            let allowed = address.map(|address| {
+                let (family, len) = if address.is_ipv4() { (Family::Ipv4, 32) } else { (Family::Ipv6, 128) };
+                let allowed =
+                    vec![AllowedIp::Family(family), AllowedIp::IpAddr(address), AllowedIp::Cidr(len)];
+                PeerAttribute::AllowedIps(vec![WireguardAllowedIp(allowed)])
+            });
+            let settings = [
+                allowed,
+                endpoint.map(PeerAttribute::Endpoint),
+                Some(PeerAttribute::PersistentKeepalive(KEEPALIVE_SECONDS)),
+            ];
+            vec![peer(key, Flags::ReplaceAllowedIps, settings.into_iter().flatten().collect())]
+        }
+        // The kernel sends a keepalive when they are switched on.
+        PeerChange::Handshake(key) => [0, KEEPALIVE_SECONDS]
+            .map(|seconds| peer(key, Flags::UpdateOnly, vec![PeerAttribute::PersistentKeepalive(seconds)]))
+            .into(),
+        PeerChange::Remove(key) => vec![peer(key, Flags::RemoveMe, Vec::new())],
+    }
+}
+
+fn first_address(allowed: Vec<WireguardAllowedIp>) -> Option<IpAddr> {
+    allowed.into_iter().flat_map(|allowed| allowed.0).find_map(|attribute| match attribute {
+        AllowedIp::IpAddr(address) => Some(address),
+        _ => None,
+    })
+}

@@ -1,0 +1,98 @@
+//! How the agent controls the process: one request as JSON on each connection to a Unix socket, which only root can open.
+//!
+//! A byte comes first, and carries the file descriptors. Both sides may be of different versions.
+
+use std::io::{self, BufReader, IoSlice, IoSliceMut, Write as _};
+use std::mem::MaybeUninit;
+use std::net::Shutdown;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use landbridge_agent_mesh::{DevicePeer, PeerChange};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, recvmsg, sendmsg,
+};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, Interest};
+
+use crate::PrivateKey;
+
+/// Longest wait for the other side.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
+const FDS_SPACE: usize = rustix::cmsg_space!(ScmRights(2));
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Request {
+    /// Replaces the device. It comes with a TUN interface and a UDP socket, which do not block.
+    Start {
+        /// Index of the interface.
+        interface: u32,
+        mtu: u16,
+        key: PrivateKey,
+    },
+    SetKey(PrivateKey),
+    Change(Vec<PeerChange>),
+    /// Only the reply to this one has the peers.
+    Read,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Reply {
+    pub version: String,
+    /// Whether Kubernetes or systemd has started the process, and will upgrade it.
+    pub is_supervised: bool,
+    /// Index of its interface. `None` without a device.
+    pub interface: Option<u32>,
+    pub peers: Vec<DevicePeer>,
+    /// Why the request has failed.
+    pub error: Option<String>,
+}
+
+/// The socket in the folder that agent and process share.
+pub fn socket(folder: &Path) -> PathBuf {
+    folder.join("control.sock")
+}
+
+impl Request {
+    /// Sends the request, and waits for the reply. It blocks for some seconds at most.
+    ///
+    /// # Errors
+    /// If no process answers, or it reports an error.
+    pub fn send(&self, folder: &Path, fds: &[BorrowedFd<'_>]) -> io::Result<Reply> {
+        let mut stream = UnixStream::connect(socket(folder))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
+        let mut space = [MaybeUninit::uninit(); FDS_SPACE];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(fds));
+        sendmsg(&stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
+        stream.write_all(&serde_json::to_vec(self)?)?;
+        stream.shutdown(Shutdown::Write)?;
+        let mut reply: Reply = serde_json::from_reader(BufReader::new(stream))?;
+        reply.error.take().map_or(Ok(reply), |error| Err(io::Error::other(error)))
+    }
+
+    pub(crate) async fn receive(stream: &mut tokio::net::UnixStream) -> io::Result<(Self, Vec<OwnedFd>)> {
+        let receive_fds = || {
+            let mut space = [MaybeUninit::uninit(); FDS_SPACE];
+            let mut control = RecvAncillaryBuffer::new(&mut space);
+            recvmsg(&*stream, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+            let rights = control.drain().filter_map(|message| match message {
+                RecvAncillaryMessage::ScmRights(fds) => Some(fds),
+                _ => None,
+            });
+            Ok(rights.flatten().collect())
+        };
+        let (fds, mut text) = (stream.async_io(Interest::READABLE, receive_fds).await?, Vec::new());
+        stream.read_to_end(&mut text).await?;
+        // The error of the parser could quote a key.
+        let request = serde_json::from_slice(&text)
+            .map_err(|_| io::Error::other("unknown request: use one version for all programs"))?;
+        Ok((request, fds))
+    }
+}

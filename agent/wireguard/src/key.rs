@@ -1,0 +1,39 @@
+//! The private key of a node.
+
+use std::{fmt, io};
+
+use gotatun::x25519::{self, StaticSecret};
+use landbridge_kvstore_schema::PublicKey;
+use ring::rand::{SystemRandom, generate};
+use serde::{Deserialize, Serialize};
+
+/// A Curve25519 key. Its debug output has only the public one.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrivateKey([u8; 32]);
+
+impl PrivateKey {
+    /// # Errors
+    /// If the kernel has no random numbers.
+    pub fn generate() -> io::Result<Self> {
+        let random = generate(&SystemRandom::new())
+            .map_err(|_| io::Error::other("the kernel has no random numbers"))?;
+        // Clamped (RFC 7748, section 5), as the kernel keeps it. It would take the same key for a new one otherwise.
+        let mut bytes: [u8; 32] = random.expose();
+        (bytes[0], bytes[31]) = (bytes[0] & 0xf8, bytes[31] & 0x7f | 0x40);
+        Ok(Self(bytes))
+    }
+
+    pub fn public(&self) -> PublicKey {
+        PublicKey(x25519::PublicKey::from(&StaticSecret::from(self.0)).to_bytes())
+    }
+
+    pub const fn expose(&self) -> [u8; 32] {
+        self.0
+    }
+}
+
+impl fmt::Debug for PrivateKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the private key for {}", self.public())
+    }
+}

@@ -1,0 +1,113 @@
+//! The process from start to stop.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Parser;
+use landbridge_daemon::{LogArgs, chain, shutdown_signal, take_over_socket};
+use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_no_new_privs};
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::{sleep, timeout};
+use tracing::info;
+
+use crate::control::{self, Reply, Request, TIMEOUT};
+use crate::device::Device;
+
+/// How long a process without a device waits for a request.
+const IDLE_TIME: Duration = Duration::from_secs(10);
+
+/// Run WireGuard in user space, for a node whose kernel has none
+///
+/// It gets its interface, key and peers from the agent, and then also works without it. It stays idle on other nodes.
+#[derive(Debug, Parser)]
+#[command(
+    name = "landbridge-wireguard",
+    version,
+    after_help = "Example:\n  landbridge-wireguard --dir /run/landbridge/wireguard"
+)]
+pub struct Args {
+    /// Directory that it shares with the agent: `wireguard`, beside the agent's --socket
+    #[arg(
+        long,
+        env = "LANDBRIDGE_WIREGUARD_DIR",
+        value_name = "DIR",
+        default_value = "/run/landbridge/wireguard"
+    )]
+    dir: PathBuf,
+    /// Kubernetes or systemd restarts it. So it does not end with its interface
+    #[arg(long, env = "LANDBRIDGE_WIREGUARD_SUPERVISED")]
+    supervised: bool,
+    #[command(flatten)]
+    pub log: LogArgs,
+}
+
+/// Runs until a signal, or until the interface is gone.
+///
+/// # Errors
+/// If it cannot listen in its directory.
+pub fn run(args: &Args) -> anyhow::Result<()> {
+    let none = CapabilitySet::empty();
+    set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
+    set_no_new_privs(true)?;
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serve(args))
+}
+
+async fn serve(args: &Args) -> anyhow::Result<()> {
+    let mut signal = pin!(shutdown_signal().context("cannot listen for signals")?);
+    let path = control::socket(&args.dir);
+    let listen = || take_over_socket(&path).with_context(|| format!("cannot listen at {}", path.display()));
+    let (mut listener, mut device) = (listen()?, None::<Device>);
+    loop {
+        let is_idle = device.is_none();
+        tokio::select! {
+            _ = &mut signal => return Ok(()),
+            Ok((mut stream, _)) = listener.accept() => {
+                let Ok(request) = timeout(TIMEOUT, Request::receive(&mut stream)).await else { continue };
+                let mut reply = handle(request, &mut device).await.unwrap_or_else(|error| Reply { error: Some(chain(&error)), ..Reply::default() });
+                reply.interface = device.as_ref().map(|device| device.interface);
+                (reply.version, reply.is_supervised) = (env!("CARGO_PKG_VERSION").to_owned(), args.supervised);
+                // If the agent has left, it asks again.
+                let _ = timeout(TIMEOUT, stream.write_all(&serde_json::to_vec(&reply)?)).await;
+            }
+            Some(()) = async { device.as_mut()?.ended().await; Some(()) } => {
+                info!("the WireGuard interface is gone");
+                if !args.supervised {
+                    return Ok(());
+                }
+                device = None;
+            }
+            () = sleep(IDLE_TIME), if is_idle => match args.supervised {
+                false => return Ok(()),
+                // Its successor has ended.
+                true if UnixStream::connect(&path).is_err() => listener = listen()?,
+                true => {}
+            },
+        }
+    }
+}
+
+async fn handle(
+    request: io::Result<(Request, Vec<OwnedFd>)>,
+    device: &mut Option<Device>,
+) -> io::Result<Reply> {
+    let mut reply = Reply::default();
+    match (request?, device.as_mut()) {
+        ((Request::Start { interface, mtu, key }, fds), _) => {
+            let fds =
+                fds.try_into().map_err(|_| io::Error::other("a device needs an interface and a socket"))?;
+            *device = Some(Device::start(fds, interface, mtu, &key).await?);
+            info!(interface, mtu, "WireGuard runs in user space");
+        }
+        ((Request::SetKey(key), _), Some(device)) => device.set_key(&key).await?,
+        ((Request::Change(changes), _), Some(device)) => device.change(&changes).await?,
+        ((Request::Read, _), Some(device)) => reply.peers = device.peers().await,
+        // The reply says so.
+        (_, None) => {}
+    }
+    Ok(reply)
+}

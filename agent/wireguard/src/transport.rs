@@ -1,0 +1,205 @@
+//! The TUN interface and the UDP socket of a device. The agent has opened both.
+//!
+//! Datagrams of the same size go through the network stack as one (`UDP_SEGMENT`, `UDP_GRO`), which halves its work.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::sync::Arc;
+
+use gotatun::packet::{Ip, Packet, PacketBufPool};
+use gotatun::tun::{IpRecv, IpSend, MtuWatcher};
+use gotatun::udp::{UdpRecv, UdpSend, UdpTransportFactory, UdpTransportFactoryParams};
+use nix::sys::socket::sockopt::UdpGroSegment;
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
+};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::net::UdpSocket;
+
+/// Packets that are read or sent together. Linux accepts 64 segments (`UDP_MAX_SEGMENTS`).
+const BATCH_LEN: usize = 64;
+/// Largest datagram, below the limit of IP by its headers.
+const MAX_BYTES: usize = 65_400;
+
+#[derive(Clone)]
+pub(crate) struct Tun {
+    file: Arc<AsyncFd<OwnedFd>>,
+    mtu: u16,
+}
+
+impl Tun {
+    pub(crate) fn new(file: OwnedFd, mtu: u16) -> io::Result<Self> {
+        #[expect(deprecated, reason = "a file stays open while it has an owner")]
+        Ok(Self { file: Arc::new(AsyncFd::new(file)?), mtu })
+    }
+}
+
+impl IpSend for Tun {
+    async fn send(&mut self, packet: Packet<Ip>) -> io::Result<()> {
+        // It never blocks. While the interface is down, packets are lost.
+        let _ = rustix::io::write(&*self.file, &packet.into_bytes());
+        Ok(())
+    }
+}
+
+impl IpRecv for Tun {
+    async fn recv<'a>(
+        &'a mut self,
+        pool: &mut PacketBufPool,
+    ) -> io::Result<impl Iterator<Item = Packet<Ip>> + 'a> {
+        let mut packets = Vec::new();
+        let mut ready = self.file.ready(Interest::READABLE | Interest::ERROR).await?;
+        while packets.len() < BATCH_LEN {
+            let mut packet = pool.get();
+            packet.buf_mut().resize(self.mtu.into(), 0);
+            let Ok(len) = ready.try_io(|file| Ok(rustix::io::read(file, &mut packet[..])?)) else { break };
+            packet.truncate(len?);
+            packets.push(packet);
+        }
+        Ok(packets.into_iter().filter_map(|packet| packet.try_into_ip().ok()))
+    }
+
+    fn mtu(&self) -> MtuWatcher {
+        MtuWatcher::new(self.mtu)
+    }
+}
+
+/// The library asks for a socket again with each new key, and gets the same one.
+#[derive(Clone)]
+pub(crate) struct Udp(Arc<UdpSocket>);
+
+impl Udp {
+    pub(crate) fn new(socket: OwnedFd) -> io::Result<Self> {
+        setsockopt(&socket, UdpGroSegment, &true)?;
+        Ok(Self(Arc::new(UdpSocket::from_std(socket.into())?)))
+    }
+
+    /// Sends packets as one. All but the last have the same size.
+    async fn send_segments(&self, packets: &[(Packet, SocketAddr)]) -> io::Result<()> {
+        let parts: Vec<_> = packets.iter().map(|(packet, _)| IoSlice::new(packet)).collect();
+        let (size, to) =
+            (u16::try_from(parts[0].len()).map_err(io::Error::other)?, SockaddrStorage::from(packets[0].1));
+        let send = || {
+            let control = [ControlMessage::UdpGsoSegments(&size)];
+            Ok(sendmsg(self.0.as_raw_fd(), &parts, &control, MsgFlags::empty(), Some(&to))?)
+        };
+        self.0.async_io(Interest::WRITABLE, send).await.map(drop)
+    }
+}
+
+impl UdpTransportFactory for Udp {
+    type Send = Self;
+    type Recv = Self;
+
+    async fn bind(&mut self, _: &UdpTransportFactoryParams) -> io::Result<(Self, Self)> {
+        Ok((self.clone(), self.clone()))
+    }
+}
+
+impl UdpSend for Udp {
+    type SendManyBuf = ();
+
+    async fn send_to(&self, packet: Packet, to: SocketAddr) -> io::Result<()> {
+        self.0.send_to(&packet, to).await.map(drop)
+    }
+
+    fn max_number_of_packets_to_send(&self) -> usize {
+        BATCH_LEN
+    }
+
+    /// A peer without a route does not stop the packets to others.
+    async fn send_many_to(&self, (): &mut (), packets: &mut Vec<(Packet, SocketAddr)>) -> io::Result<()> {
+        let mut rest = &packets[..];
+        while !rest.is_empty() {
+            let (batch, later) = rest.split_at(segments(rest.iter().map(|(packet, to)| (packet.len(), *to))));
+            // Segments cannot be fragmented. So they fail if the path has a smaller MTU.
+            if batch.len() == 1 || self.send_segments(batch).await.is_err() {
+                for (packet, to) in batch {
+                    let _ = self.0.send_to(packet, to).await;
+                }
+            }
+            rest = later;
+        }
+        packets.clear();
+        Ok(())
+    }
+}
+
+/// Returns how many of the first packets, with their size and destination, can be segments of one. At least 1.
+fn segments(mut packets: impl Iterator<Item = (usize, SocketAddr)>) -> usize {
+    let Some((size, first)) = packets.next() else { return 1 };
+    let mut last = size;
+    let fits = |(len, to): &(usize, SocketAddr)| {
+        *to == first && *len <= size && std::mem::replace(&mut last, *len) == size
+    };
+    1 + packets.take((MAX_BYTES / size.max(1)).saturating_sub(1)).take_while(fits).count()
+}
+
+impl UdpRecv for Udp {
+    type RecvManyBuf = Vec<u8>;
+
+    /// The library receives only with the other method.
+    async fn recv_from(&mut self, _: &mut PacketBufPool) -> io::Result<(Packet, SocketAddr)> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    async fn recv_many_from(
+        &mut self,
+        buffer: &mut Vec<u8>,
+        pool: &mut PacketBufPool,
+        packets: &mut Vec<(Packet, SocketAddr)>,
+    ) -> io::Result<()> {
+        buffer.resize(1 << 16, 0);
+        let mut control = [0; 64];
+        let receive = || {
+            let mut parts = [IoSliceMut::new(buffer)];
+            let message = recvmsg::<SockaddrStorage>(
+                self.0.as_raw_fd(),
+                &mut parts,
+                Some(&mut control),
+                MsgFlags::empty(),
+            )?;
+            let size = message.cmsgs()?.find_map(|part| match part {
+                ControlMessageOwned::UdpGroSegments(size) => usize::try_from(size).ok(),
+                _ => None,
+            });
+            Ok((message.bytes, size.unwrap_or(message.bytes).max(1), message.address.and_then(address_of)))
+        };
+        let (len, size, Some(from)) = self.0.async_io(Interest::READABLE, receive).await? else {
+            return Ok(());
+        };
+        packets.extend(buffer[..len].chunks(size).map(|segment| {
+            let mut packet = pool.get();
+            packet.buf_mut().clear();
+            packet.buf_mut().extend_from_slice(segment);
+            (packet, from)
+        }));
+        Ok(())
+    }
+}
+
+fn address_of(address: SockaddrStorage) -> Option<SocketAddr> {
+    let v4 = address.as_sockaddr_in().map(|address| SocketAddr::from(*address));
+    let mut found = v4.or_else(|| address.as_sockaddr_in6().map(|address| SocketAddr::from(*address)))?;
+    found.set_ip(found.ip().to_canonical());
+    Some(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn segments_have_one_size_and_one_destination() {
+        let count = |packets: &[(usize, u16)]| {
+            segments(packets.iter().map(|(len, port)| (*len, SocketAddr::from(([10, 0, 0, 1], *port)))))
+        };
+        assert_eq!(count(&[(1452, 1), (1452, 1), (100, 1), (100, 1)]), 3);
+        assert_eq!(count(&[(100, 1), (1452, 1)]), 1);
+        assert_eq!(count(&[(1452, 1), (1452, 2), (1452, 1)]), 1);
+        assert_eq!(count(&[(1452, 1); 64]), 45);
+        assert_eq!(count(&[(65_500, 1); 2]), 1);
+    }
+}

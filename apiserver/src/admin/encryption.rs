@@ -1,0 +1,72 @@
+//! Switches the encryption with a peer, and makes nodes replace their keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landbridge_api::admin::{RotateKeysRequest, RotateKeysResponse, SetEncryptionRequest};
+use landbridge_kvstore_schema::{EncryptionMode, LandbridgeRecord, Peer, RetiredKeys};
+use tracing::info;
+
+use super::AdminContext;
+use super::error::AdminError;
+use crate::objects::addresses::comma_separated;
+
+/// Nodes that an error names.
+const FEW: usize = 10;
+
+impl AdminContext {
+    pub(super) async fn set_encryption(&self, request: &SetEncryptionRequest) -> Result<(), AdminError> {
+        let name = self.parse_peer(&request.peer)?;
+        let mode = EncryptionMode::from_name(&request.mode).ok_or(AdminError::EncryptionMode)?;
+        let _lock = self.connect_lock.lock().await;
+        if !self
+            .change_record(&name, &Peer::key(&name).to_string(), |peer: &mut Peer| peer.encryption = mode)
+            .await?
+        {
+            return Err(AdminError::NoPeer { name });
+        }
+        info!(cluster = %name, mode = mode.name(), "set the encryption with a peer");
+        Ok(())
+    }
+
+    /// Retires the current keys of nodes. So a node that is down replaces its key when it is back, and only once.
+    pub(super) async fn rotate_keys(
+        &self,
+        request: &RotateKeysRequest,
+    ) -> Result<RotateKeysResponse, AdminError> {
+        let nodes = self.records.nodes.borrow().clone().ok_or(AdminError::Starting)?;
+        let current = nodes
+            .records
+            .iter()
+            .map(|(name, node)| (name.as_str(), node.wireguard_keys().map(|keys| keys.current)));
+        let mut current: BTreeMap<_, _> = current.collect();
+        if let Some(name) = request.nodes.iter().find(|name| !current.contains_key(name.as_str())) {
+            let nodes = comma_separated(current.keys().take(FEW));
+            return Err(AdminError::NoNode {
+                name: name.clone(),
+                cluster: self.config.cluster().clone(),
+                nodes,
+            });
+        }
+        let in_use: BTreeSet<_> = current.values().flatten().copied().collect();
+        current
+            .retain(|name, _| request.nodes.is_empty() || request.nodes.iter().any(|wanted| wanted == name));
+
+        let (_lock, key) = (self.connect_lock.lock().await, RetiredKeys::key().to_string());
+        let stored = self.store.get(&key).await?;
+        let earlier = stored
+            .as_ref()
+            .and_then(|stored| RetiredKeys::decode(&key, &stored.value).ok())
+            .unwrap_or_default();
+        let mut retired = RetiredKeys { keys: &earlier.keys & &in_use, forced: &earlier.forced & &in_use };
+        retired.keys.extend(current.values().flatten());
+        retired.forced.extend(current.values().flatten().filter(|_| request.force));
+        if !self.store.replace(&key, retired.encode(), stored.map_or(0, |stored| stored.mod_revision)).await?
+        {
+            return Err(AdminError::Contended { key });
+        }
+        let retired = current
+            .into_iter()
+            .map(|(name, key)| (name.to_owned(), key.map(String::from).unwrap_or_default()));
+        Ok(RotateKeysResponse { retired: retired.collect() })
+    }
+}

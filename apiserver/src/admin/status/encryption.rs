@@ -1,0 +1,91 @@
+//! What the reports of nodes say about WireGuard.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landbridge_api::admin::EncryptedPaths;
+use landbridge_api::checks;
+use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeReport, ObjectName};
+
+use super::StatusSnapshot;
+use super::links::nodes;
+use super::problems::Problems;
+use crate::objects::addresses::comma_separated;
+
+/// A new node has this long for its sessions.
+const HANDSHAKE_SECONDS: u32 = 5;
+/// Other nodes that a problem names.
+const FEW: usize = 3;
+
+pub(super) fn paths(report: &NodeReport) -> Vec<EncryptedPaths> {
+    let paths = report.encryption.clusters.iter().map(|(cluster, paths)| EncryptedPaths {
+        cluster: cluster.to_string(),
+        mode: paths.mode.name().to_owned(),
+        nodes: paths.nodes,
+        sessions: paths.sessions,
+        unready: paths.unready,
+        missing: paths.missing.clone(),
+        oldest_handshake_seconds: paths.oldest_handshake_seconds,
+    });
+    paths.collect()
+}
+
+/// Returns whether the nodes encrypt their traffic with a cluster, and with which kinds of devices.
+pub(super) fn of_link(
+    reports: &BTreeMap<ObjectName, NodeReport>,
+    cluster: &ClusterName,
+) -> (&'static str, Vec<String>) {
+    let is_on = |report: &&NodeReport| {
+        report.encryption.clusters.get(cluster).is_some_and(|paths| paths.mode == EncryptionMode::On)
+    };
+    let (on, off): (Vec<_>, Vec<_>) =
+        reports.values().filter(|report| report.paths.contains_key(cluster)).partition(is_on);
+    let kinds: BTreeSet<_> = on.iter().filter_map(|report| report.encryption.device).collect();
+    let state = match (on.len(), off.len()) {
+        (0, _) => "off",
+        (_, 0) => "on",
+        _ => "partly",
+    };
+    (state, kinds.into_iter().map(|kind| kind.name().to_owned()).collect())
+}
+
+pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+    let mut by_text: BTreeMap<String, BTreeSet<&ObjectName>> = BTreeMap::new();
+    let mut missing: BTreeMap<&ClusterName, (BTreeSet<&ObjectName>, BTreeSet<&String>)> = BTreeMap::new();
+    for (node, NodeReport { encryption, .. }) in &snapshot.reports {
+        let waits_for = (!encryption.key_waits_for.is_empty()).then(|| {
+            format!(
+                "the next WireGuard key waits for {}, whose agent has to learn it",
+                encryption.key_waits_for.join(", ")
+            )
+        });
+        for text in encryption.problems.iter().cloned().chain(waits_for) {
+            by_text.entry(text).or_default().insert(node);
+        }
+        for (cluster, paths) in &encryption.clusters {
+            if encryption.device.is_some()
+                && !paths.missing.is_empty()
+                && paths.oldest_handshake_seconds >= HANDSHAKE_SECONDS
+            {
+                let (from, to) = missing.entry(cluster).or_default();
+                from.insert(node);
+                to.extend(&paths.missing);
+            }
+        }
+    }
+    let failures = by_text.into_iter().filter_map(|(text, from)| Some(format!("{}: {text}", nodes(&from)?)));
+    let sessions = missing.into_iter().filter_map(|(cluster, (from, to))| {
+        Some(format!(
+            "{}: no WireGuard session with cluster {cluster}: {}",
+            nodes(&from)?,
+            comma_separated(to.iter().take(FEW))
+        ))
+    });
+    let switches = snapshot.peers.iter().filter(|(_, peer)| peer.record.encryption == EncryptionMode::Prepared).map(|(peer, _)| {
+        format!(
+            "the traffic with cluster {peer} is not encrypted, because a switch is not complete; finish it with clusterctl connect {} \
+             {peer} --encryption on, or off",
+            snapshot.cluster
+        )
+    });
+    problems.extend(&checks::ENCRYPTION, failures.chain(sessions).chain(switches));
+}

@@ -1,0 +1,15 @@
+//! What the programs need to know about WireGuard.
+
+/// Size of the `ENCRYPTED` map, a `BPF_MAP_TYPE_LPM_TRIE` with a [`CidrKey`](crate::CidrKey).
+///
+/// It has the underlay address of each node that is reached through WireGuard, with its [number](crate::NodeNumber), and the
+/// pod CIDRs of their clusters, with 0.
+pub const ENCRYPTED_LEN: u32 = 1 << 17;
+
+/// UDP port of WireGuard.
+pub const WIREGUARD_PORT: u16 = 51_871;
+/// UDP port where agents confirm that they know the next key of another node. It is used inside of tunnels only.
+pub const KEY_CHECK_PORT: u16 = 51_872;
+
+/// Mark of the packets that WireGuard sends.
+pub const WIREGUARD_MARK: u32 = 0x4c42_0006;

@@ -1,0 +1,111 @@
+//! Programs that keep plain packets away from nodes whose traffic is encrypted. They are attached only while there are any.
+//!
+//! ```text
+//! lb_vxlan ─► route ─┬─► lb_wg ═► uplink ═══► uplink ═► lb_wg ─► from_wireguard ─► lb_vxlan ─► require_decrypted
+//!                    └─► refuse_plain                             marks
+//! ```
+//!
+//! Routes lead tunnel packets into WireGuard. Other programs may delete those, so nothing relies on them.
+
+use core::mem::MaybeUninit;
+
+use aya_ebpf::{
+    bindings::__sk_buff, helpers::bpf_skb_load_bytes_relative, macros::classifier, programs::TcContext,
+};
+use landbridge_bpf_maps::{Address, Direction, NodeNumber, Reason, WIREGUARD_MARK, identity};
+use landbridge_bpf_verdict::encryption::{may_be_tunnel_packet, reveals_tunnel};
+
+use crate::config::overlay_port;
+use crate::packet::frame::{DROP, OrDrop, PASS, finish, mark};
+use crate::packet::tunnel::{TunnelKey, read_tunnel_key};
+use crate::state::metrics::count;
+use crate::state::tables::{encrypted, ipcache_entry};
+
+/// Mark of packets from WireGuard. It stays when the kernel removes the tunnel header.
+const DECRYPTED: u32 = 0x4c42_0005;
+
+/// Hook: packets from WireGuard, which has checked their source. They have no Ethernet header.
+#[classifier]
+pub fn from_wireguard(ctx: TcContext) -> i32 {
+    let mut to = Address::default();
+    let is_for_tunnel = destination_global(ctx.skb.skb, &mut to) != 0
+        && ipcache_entry(&to).identity == identity::HOST
+        && may_be_tunnel_packet(&|offset| load(ctx.skb.skb, offset), overlay_port());
+    if !is_for_tunnel {
+        // Otherwise another cluster could send packets into the network of this node.
+        count(Reason::UNKNOWN_TARGET, Direction::Ingress, ctx.len());
+        return DROP;
+    }
+    ctx.set_mark(DECRYPTED);
+    PASS
+}
+
+/// Hook: packets from a tunnel, before `from_overlay`.
+#[classifier]
+pub fn require_decrypted(ctx: TcContext) -> i32 {
+    if mark(&ctx) == DECRYPTED {
+        ctx.set_mark(0);
+        return PASS;
+    }
+    let mut tunnel = TunnelKey::default();
+    // Copies of fragments come here again, with other marks of the datapath.
+    let is_plain = mark(&ctx) >> 16 != DECRYPTED >> 16
+        && read_tunnel_key(&ctx, &mut tunnel).is_ok()
+        && encrypted(&tunnel.source).is_some();
+    if is_plain { finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Ingress)) } else { PASS }
+}
+
+/// Hook: packets to the underlay, before `to_uplink`.
+#[classifier]
+pub fn refuse_plain(ctx: TcContext) -> i32 {
+    let mut to = Address::default();
+    if destination_global(ctx.skb.skb, &mut to) == 0 {
+        return PASS;
+    }
+    let is_plain = encrypted(&to).is_some_and(|node| {
+        node == NodeNumber::NONE || reveals_tunnel(&|offset| load(ctx.skb.skb, offset), overlay_port())
+    });
+    if is_plain { finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Egress)) } else { PASS }
+}
+
+/// Hook: packets into the tunnel or into WireGuard. WireGuard follows a node to any address and port, even to one that leads back.
+#[classifier]
+pub fn stop_loop(ctx: TcContext) -> i32 {
+    if mark(&ctx) != WIREGUARD_MARK {
+        return PASS;
+    }
+    count(Reason::ENCAPSULATION_PROHIBITED, Direction::Egress, ctx.len());
+    DROP
+}
+
+/// Reads the destination of a packet. Returns 0 if it is not IP.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn destination_global(skb: *mut __sk_buff, result: *mut Address) -> u64 {
+    // SAFETY: null or valid (see `tables`), and not aliased. The kernel passes a valid context.
+    let (Some(result), kind) = (unsafe { (result.as_mut(), (*skb).protocol) }) else { return 0 };
+    let found = match u16::from_be(kind as u16) {
+        0x0800 => load(skb, 16).map(|word: u32| Address::from_ipv4(word.to_ne_bytes())),
+        0x86dd => load(skb, 24).map(Address::from_words),
+        _ => None,
+    };
+    found.map(|address| *result = address).is_some().into()
+}
+
+/// Reads integers at an offset from the IP header.
+#[inline(always)]
+fn load<T>(skb: *mut __sk_buff, offset: u32) -> Option<T> {
+    const FROM_NETWORK_HEADER: u32 = 1;
+    let (mut value, len) = (MaybeUninit::<T>::uninit(), size_of::<T>() as u32);
+    // SAFETY: the helper writes all bytes of the value, and all are valid for integers.
+    unsafe {
+        let failed = bpf_skb_load_bytes_relative(
+            skb.cast(),
+            offset,
+            value.as_mut_ptr().cast(),
+            len,
+            FROM_NETWORK_HEADER,
+        );
+        (failed == 0).then(|| value.assume_init())
+    }
+}
