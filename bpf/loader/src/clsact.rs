@@ -7,20 +7,24 @@ use std::path::{Path, PathBuf};
 
 use aya::programs::links::Link as _;
 use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, TcError, TcHandle};
-use aya::programs::{ProgramError, SchedClassifier};
+use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
 
 use crate::error::DatapathError;
-use crate::hooks::{InterfaceProgram, interface_exists, interface_of, position, remove_pin};
+use crate::hooks::{InterfaceProgram, POSITIONS, interface_exists, interface_of, position, remove_pin};
 
 /// Lower than the priorities that the kernel assigns by itself, which start at 49,152. So the filter runs
 /// first.
+const PRIORITY: u16 = 0x4c42;
+/// No version has a program further from [`PRIORITY`].
+const MAX_POSITION: i16 = 16;
+
 fn priority(program: InterfaceProgram) -> u16 {
-    0x4c42_u16.saturating_add_signed(position(program))
+    PRIORITY.saturating_add_signed(position(program))
 }
 
 const HANDLE: TcHandle = TcHandle::new(0, 1);
 /// Suffix of a marker's name.
-const MARKER: &str = "_filter";
+pub(crate) const MARKER: &str = "_filter";
 
 /// Path of the pin that marks the filter of a program.
 pub(crate) fn marker(directory: &Path, program: &str) -> PathBuf {
@@ -65,6 +69,27 @@ pub(crate) fn attach(
     remove_pin(&path)?;
     program.pin(&path).map_err(|source| DatapathError::Pin { path: path.clone(), source })?;
     Ok(is_new)
+}
+
+/// Deletes the filters of a newer version from the interface of a directory: those at positions that this one does not use.
+pub(crate) fn detach_unknown(directory: &Path) {
+    let Some((interface, _)) = interface_of(directory).filter(|(name, index)| interface_exists(name, *index))
+    else {
+        return;
+    };
+    for position in (-MAX_POSITION..=MAX_POSITION).filter(|position| !POSITIONS.contains(position)) {
+        for hook in [TcAttachType::Ingress, TcAttachType::Egress] {
+            let filter = SchedClassifierLink::attached(
+                &interface,
+                hook,
+                PRIORITY.saturating_add_signed(position),
+                HANDLE,
+                None,
+            );
+            // Most of them do not exist.
+            drop(filter.map(SchedClassifierLink::detach));
+        }
+    }
 }
 
 /// Deletes the filter of a program and its marker. Does nothing without a marker.

@@ -199,6 +199,7 @@ impl Datapath {
         let pins = upgrade::directory(&options.pins);
         growth::remove_unfinished(&pins.join(MAPS))?;
         upgrade::set_aside_resized(&options.pins, &reserved)?;
+        upgrade::describe(&pins)?;
         let older = upgrade::older(&options.pins)?;
         older.iter().try_for_each(|older| upgrade::move_pins(older, &pins, &reserved))?;
         let mut object = load_pinned(build, &pins.join(MAPS), config, &reserved)?;
@@ -347,7 +348,8 @@ impl Datapath {
     fn attach(&mut self) -> Result<(), DatapathError> {
         // Those of an earlier process, whose drill has to begin again.
         self.detach_faults()?;
-        self.replace_programs()
+        self.replace_programs()?;
+        upgrade::detach_unknown(&self.pins, |name| self.object.program(name).is_some())
     }
 
     fn replace_programs(&mut self) -> Result<(), DatapathError> {

@@ -24,10 +24,6 @@ pub enum DatapathError {
         "the pinned map {path} is a {found}, but this version needs a {wanted}: configure the size that it has, or delete the pins, which interrupts the pods until the agent has filled new maps"
     )]
     MapMismatch { path: PathBuf, found: MapSpec, wanted: MapSpec },
-    #[error(
-        "the pins {path} are from a newer version with map layout {found}, and this version supports up to {supported}: start the newer version, or delete the pins, which interrupts the pods until the agent has filled new maps"
-    )]
-    Newer { path: PathBuf, found: u32, supported: u32 },
     /// Two services share backends, or point to backends outside of the map.
     #[error("the pinned map SERVICES is damaged: delete the pins {0}, the agent fills new maps")]
     DamagedServices(PathBuf),

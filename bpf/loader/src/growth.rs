@@ -50,7 +50,7 @@ pub(crate) fn first_sizes(pins: &Path, limits: &MapSizes) -> Result<MapSizes, Da
     let (current, older) = (upgrade::directory(pins), upgrade::older(pins)?);
     let mut sizes = *limits;
     for (name, size, first) in growing(&mut sizes) {
-        let kept = older.iter().filter(|(schema, _)| map_specs::is_kept(name, *schema));
+        let kept = older.iter().filter(|version| upgrade::keeps(version, name));
         let versions = [&current].into_iter().chain(kept.map(|(_, version)| version));
         let pin = versions.map(|version| version.join(MAPS).join(name)).find(|pin| pin.exists());
         let pinned = pin.map(|pin| map_specs::read(name, &pin)).transpose()?;

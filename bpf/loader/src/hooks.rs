@@ -283,6 +283,9 @@ fn attach_classifier(
     Ok(is_new)
 }
 
+/// All values of [`position`]. A new program gets a new one, by which a rollback finds its filter.
+pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -3..=1;
+
 /// The order of the programs at one hook. A delayed packet has to pass host policies before it is held.
 pub(crate) fn position((name, _): InterfaceProgram) -> i16 {
     match name {

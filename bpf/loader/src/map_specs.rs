@@ -197,7 +197,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 46] {
 ///
 /// With each map comes the first [`SCHEMA`](landbridge_bpf_maps::SCHEMA) in which its entries have their
 /// present meaning.
-const KEPT_ON_UPGRADE: [(&str, u32); 13] = [
+pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 13] = [
     (PROXY, 13),
     (NAMED_ADDRESSES, 13),
     (CONNECTION_STATES, 9),
@@ -212,11 +212,6 @@ const KEPT_ON_UPGRADE: [(&str, u32); 13] = [
     (METRICS, 1),
     (UNWRITTEN, 8),
 ];
-
-/// Whether an upgrade from this layout keeps a map.
-pub(crate) fn is_kept(name: &str, schema: u32) -> bool {
-    KEPT_ON_UPGRADE.iter().any(|(kept, since)| *kept == name && *since <= schema)
-}
 
 #[cfg(feature = "trial")]
 pub(crate) fn of_lru_map(map: LruMap, sizes: &MapSizes) -> (&'static str, MapSpec) {

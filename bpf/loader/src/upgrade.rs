@@ -1,4 +1,4 @@
-//! Upgrades without interruption: takes over pins with another map layout or other map sizes.
+//! Upgrades and rollbacks without interruption: takes over pins with another map layout or other map sizes.
 //!
 //! ```text
 //! open        v1/maps/CONNECTIONS … ─► v2/maps   maps that the programs write, if their layout is the same
@@ -10,6 +10,9 @@
 //! If only map sizes change, the maps move from `v2` to `v2-resized`, which then counts as an older version.
 //! Its links are already in `v2`.
 //!
+//! A rollback takes the same steps, with the newer version as the "older" one. That version has listed in `kept/` since which
+//! layout the entries of each map have their meaning. Programs that only it has are detached.
+//!
 //! Every step is a rename or can be repeated. After a crash, the next process continues.
 
 use std::fs;
@@ -18,13 +21,16 @@ use std::path::{Path, PathBuf};
 
 use landbridge_bpf_maps::SCHEMA;
 
+use crate::clsact;
 use crate::error::DatapathError;
 use crate::hooks::{create_directory, directories, remove_directory};
 use crate::map_sizes::MapSizes;
-use crate::map_specs::{self, MapSpec};
+use crate::map_specs::{self, KEPT_ON_UPGRADE, MapSpec};
 
-/// Directory with the maps of a version. The other directories have links.
+/// Directory with the maps of a version.
 pub(crate) const MAPS: &str = "maps";
+/// Directory with an empty one for each map that upgrades keep, such as `CONNECTIONS-9`. The other directories have links.
+const KEPT: &str = "kept";
 /// Suffix of the directory with the old maps after a change of sizes.
 const RESIZED: &str = "-resized";
 
@@ -63,10 +69,10 @@ pub(crate) fn set_aside_resized(pins: &Path, sizes: &MapSizes) -> Result<(), Dat
     Ok(())
 }
 
-/// Lists the older versions: layout of their maps and directory of their pins.
+/// Lists the versions that ran before this one: layout of their maps and directory of their pins.
 ///
 /// # Errors
-/// [`DatapathError::Newer`] if there is a newer version, whose maps this version cannot read.
+/// [`DatapathError::Directory`] if the pins cannot be listed.
 pub(crate) fn older(pins: &Path) -> Result<Vec<(u32, PathBuf)>, DatapathError> {
     let mut older = Vec::new();
     for path in directories(pins)? {
@@ -74,14 +80,54 @@ pub(crate) fn older(pins: &Path) -> Result<Vec<(u32, PathBuf)>, DatapathError> {
         let Some(name) = name.and_then(|name| name.strip_prefix('v')) else { continue };
         let resized = name.strip_suffix(RESIZED);
         let Ok(schema) = resized.unwrap_or(name).parse() else { continue };
-        if schema > SCHEMA {
-            return Err(DatapathError::Newer { path, found: schema, supported: SCHEMA });
-        }
-        if schema < SCHEMA || resized.is_some() {
+        if schema != SCHEMA || resized.is_some() {
             older.push((schema, path));
         }
     }
     Ok(older)
+}
+
+/// Tells other versions which maps they can keep.
+pub(crate) fn describe(current: &Path) -> Result<(), DatapathError> {
+    KEPT_ON_UPGRADE
+        .iter()
+        .try_for_each(|(name, since)| create_directory(&current.join(format!("{KEPT}/{name}-{since}"))))
+}
+
+/// Whether the entries of a map mean the same in another version and in this one.
+pub(crate) fn keeps((schema, other): &(u32, PathBuf), map: &str) -> bool {
+    KEPT_ON_UPGRADE.iter().any(|(name, since)| {
+        *name == map
+            && if *schema > SCHEMA {
+                other.join(format!("{KEPT}/{name}-{since}")).exists()
+            } else {
+                since <= schema
+            }
+    })
+}
+
+fn link_groups(version: &Path) -> Result<impl Iterator<Item = PathBuf>, DatapathError> {
+    Ok(directories(version)?.into_iter().filter(|links| !links.ends_with(MAPS) && !links.ends_with(KEPT)))
+}
+
+/// Detaches the programs that this version does not have. They would go on with maps that nobody writes.
+pub(crate) fn detach_unknown(current: &Path, is_known: impl Fn(&str) -> bool) -> Result<(), DatapathError> {
+    for links in link_groups(current)? {
+        for directory in directories(&links)? {
+            for pin in directories(&directory)? {
+                let name = pin.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+                let filter = name.strip_suffix(clsact::MARKER);
+                if is_known(filter.unwrap_or(name)) {
+                    continue;
+                }
+                if filter.is_some() {
+                    clsact::detach_unknown(&directory);
+                }
+                remove(&pin)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Moves links, and maps that can be kept, from an older version to this one.
@@ -89,7 +135,7 @@ pub(crate) fn older(pins: &Path) -> Result<Vec<(u32, PathBuf)>, DatapathError> {
 /// # Errors
 /// [`DatapathError::Directory`] or [`DatapathError::Map`] if a pin cannot be read or moved.
 pub(crate) fn move_pins(
-    (schema, older): &(u32, PathBuf),
+    version @ (_, older): &(u32, PathBuf),
     current: &Path,
     sizes: &MapSizes,
 ) -> Result<(), DatapathError> {
@@ -97,14 +143,14 @@ pub(crate) fn move_pins(
     create_directory(&maps)?;
     for (name, wanted) in map_specs::all(sizes) {
         let pin = older.join(MAPS).join(name);
-        if !map_specs::is_kept(name, *schema) || !pin.exists() || maps.join(name).exists() {
+        if !keeps(version, name) || !pin.exists() || maps.join(name).exists() {
             continue;
         }
         if map_specs::read(name, &pin)? == wanted {
             rename(&pin, &maps.join(name))?;
         }
     }
-    for links in directories(older)?.into_iter().filter(|links| !links.ends_with(MAPS)) {
+    for links in link_groups(older)? {
         for directory in directories(&links)? {
             let place = current.join(links.strip_prefix(older).unwrap_or(&links));
             create_directory(&place)?;

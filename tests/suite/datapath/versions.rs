@@ -1,12 +1,14 @@
-//! Upgrades from pins of an older schema version.
+//! Upgrades from pins of another schema version, older or newer.
 
 use std::fs;
 use std::io::{Read, Write};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use landbridge_bpf_loader::maps::{Address, Reason, SCHEMA};
-use landbridge_bpf_loader::{Build, Datapath, DatapathError};
+use landbridge_bpf_loader::{Build, Datapath};
 use landbridge_lab::requirement::{Requirement, met};
 
 use super::fixture::{
@@ -24,6 +26,15 @@ impl Drop for End<'_> {
 
 #[test]
 fn the_old_programs_run_until_the_new_maps_are_filled() {
+    take_over_from(SCHEMA - 1);
+}
+
+#[test]
+fn so_do_the_newer_ones_in_a_rollback() {
+    take_over_from(SCHEMA + 1);
+}
+
+fn take_over_from(schema: u32) {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
@@ -36,7 +47,7 @@ fn the_old_programs_run_until_the_new_maps_are_filled() {
         (a.datapath.endpoints().entries().unwrap(), a.datapath.nodes().entries().unwrap());
     drop(a);
     let (done, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
-    let older = options.pins.join(format!("v{}", SCHEMA - 1));
+    let older = options.pins.join(format!("v{schema}"));
     thread::scope(|scope| {
         let _end = End(&done);
         scope.spawn(|| {
@@ -90,19 +101,27 @@ fn the_old_programs_run_until_the_new_maps_are_filled() {
 }
 
 #[test]
-fn pins_of_a_newer_version_are_refused() {
+fn a_rollback_drops_maps_with_another_meaning_and_programs_that_it_does_not_have() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
     let (_lab, host) = one_node("newer");
     let options = options(&host, 1);
-    let newer = options.pins.join(format!("v{}", SCHEMA + 1));
-    fs::create_dir_all(&newer).unwrap();
-    let error = host.inside(|| Datapath::open(&options)).unwrap().unwrap_err();
-    let is_newer =
-        |error: &DatapathError| matches!(error, DatapathError::Newer { found, .. } if *found == SCHEMA + 1);
-    assert!(is_newer(&error), "{error}");
-    assert!(!version_folder(&options.pins).exists(), "nothing was created");
-    fs::remove_dir(&newer).unwrap();
     drop(open_datapath(&host, Build::Released));
+    let (current, newer) = (version_folder(&options.pins), options.pins.join(format!("v{}", SCHEMA + 1)));
+    let inode = |version: &Path, map| fs::metadata(version.join("maps").join(map)).unwrap().ino();
+    let maps = |version| ["METRICS", "MASQUERADE"].map(|map| inode(version, map));
+    fs::rename(&current, &newer).unwrap();
+    let before = maps(&newer);
+    fs::rename(newer.join("kept/METRICS-1"), newer.join(format!("kept/METRICS-{}", SCHEMA + 1))).unwrap();
+    let links = fs::read_dir(newer.join("cgroup")).unwrap().next().unwrap().unwrap();
+    fs::rename(links.path().join("bind4"), links.path().join("listen4")).unwrap();
+
+    let mut datapath = host.inside(|| Datapath::open(&options)).unwrap().unwrap();
+    let after = maps(&current);
+    assert!(after[0] != before[0] && after[1] == before[1]);
+    let has = |program| current.join("cgroup").join(links.file_name()).join(program).exists();
+    assert!(has("listen4"), "until the maps are filled");
+    host.inside(|| datapath.take_over()).unwrap().unwrap();
+    assert!(has("bind4") && !has("listen4") && !newer.exists());
 }
