@@ -16,7 +16,7 @@ const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
 /// A commit without second tries and outlier detection.
 const BEFORE_SECOND_TRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
 
-/// Run a benchmark: kvstore, datapath, datapath-programs, dns, encryption, failover, flows, kubernetes, source, mesh or lab
+/// Run a benchmark: apply, kvstore, datapath, datapath-programs, dns, encryption, failover, flows, kubernetes, source, mesh or lab
 ///
 /// Compares Landbridge with other software in the same run. `cargo xtask setup --full` installs that
 /// software.
@@ -54,12 +54,14 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         }
         build("landbridge-demo", &workspace::root())?;
     }
-    if args.name == "dns" || args.name == "encryption" {
+    if ["apply", "dns", "encryption"].iter().any(|name| args.name == *name) {
         for package in ["landbridge-demo", "landbridge-proxy", "landbridge-wireguard"] {
             build(package, &workspace::root())?;
         }
     }
-    if ["dns", "encryption", "kubernetes", "failover", "flows", "mesh"].iter().any(|name| args.name == *name)
+    if ["apply", "dns", "encryption", "kubernetes", "failover", "flows", "mesh"]
+        .iter()
+        .any(|name| args.name == *name)
     {
         for package in ["landbridge-agent", "landbridge-apiserver", "clusterctl"] {
             build(package, &workspace::root())?;

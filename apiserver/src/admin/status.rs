@@ -63,6 +63,7 @@ pub(super) struct StatusSnapshot {
 pub(super) struct PeerSnapshot {
     pub(super) record: Peer,
     pub(super) state: PeerState,
+    pub(super) reads_flows: bool,
     /// Validity of the client certificate for its store. `None` if there is none.
     pub(super) certificate: Option<Validity>,
 }
@@ -205,6 +206,7 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
         services: records(Kind::Services),
         refused: state.counts.refused.values().sum(),
         refusals: state.counts.refusals.clone(),
+        reads_flows: peer.reads_flows,
         encryption: peer.record.encryption.name().to_owned(),
         node_cidrs: peer.record.node_cidrs.iter().flatten().map(ToString::to_string).collect(),
     }

@@ -10,33 +10,45 @@
 //! The next preflight reports this. A connection that another user confirmed meanwhile is not undone.
 
 mod api;
+mod apply;
 mod encryption;
 mod preflight;
 mod verify;
 
+use std::cell::Cell;
 use std::fmt;
+use std::future::ready;
+use std::pin::pin;
+use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, stream};
 use landbridge_api::admin::{
     AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse,
     GetStatusRequest, GetStatusResponse, RemovePeerRequest, RequestCertificateRequest,
     SignCertificateRequest,
 };
 use landbridge_output::{Mark, eprintln, escaped, print_line};
+use tokio::sync::Mutex;
 use tokio::time::{Instant as Deadline, sleep};
 
 use self::api::{Api, Invited};
+pub(crate) use self::apply::Apply;
 pub(crate) use self::encryption::Encryption;
 use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
 use crate::commands::node_cidrs::listed;
 use crate::runtime;
 use crate::terminal::completion::clusters;
+use crate::terminal::signals::Signals;
 
 /// Time between two looks at the state of both clusters.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Pairs of clusters that are connected at the same time: all of twelve clusters.
+const PAIRS_AT_ONCE: usize = 66;
 /// Added to the timeout for the steps before and after the verification.
 const CONFIRM_MARGIN: Duration = Duration::from_mins(1);
 /// With the margin it stays below one hour, the longest time for which clusters keep an unconfirmed peer.
@@ -60,7 +72,7 @@ pub(crate) struct Connect {
     /// First cluster: a context of the kubeconfig, a name in the configuration, or the address of an admin API
     #[arg(value_name = "CLUSTER", add = clusters())]
     near: String,
-    /// Second cluster. With more, all pairs are connected, one after the other
+    /// Second cluster. With more, all pairs are connected at the same time
     #[arg(value_name = "PEER", required = true, add = clusters())]
     far: Vec<String>,
     /// Undo all steps if the nodes are not connected after this time, at most 30m
@@ -97,33 +109,55 @@ Examples:
 impl Connect {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let all = self.contexts.find_all(&[std::slice::from_ref(&self.near), &self.far].concat())?;
-        let pairs =
-            all.iter().enumerate().flat_map(|(at, near)| all[at + 1..].iter().map(move |far| (near, far)));
-        let pairs: Vec<_> = pairs.collect();
+        let Self { share_flows, encryption, dry_run, .. } = self;
+        let options =
+            Options { timeout: *self.timeout, share_flows, encryption, dry_run, progress: Progress::Steps };
         runtime()?.block_on(async {
-            for (done, (near, far)) in pairs.iter().enumerate() {
-                match self.connect_pair(near, far).await {
-                    Err(error) if done > 0 && !self.dry_run => {
-                        let (all, near, far) = (pairs.len(), &near.name, &far.name);
-                        return Err(error.context(format!(
-                            "{done} of {all} pairs are connected, but not {near} and {far}"
-                        )));
-                    }
-                    outcome => outcome?,
-                }
+            // All have to respond before any is changed.
+            let sides = try_join_all(all.into_iter().map(Side::open)).await?;
+            if let [near, far] = &sides[..] {
+                return connect(near.clone(), far.clone(), options).await;
             }
-            Ok(())
+            let pairs = sides
+                .iter()
+                .enumerate()
+                .flat_map(|(at, near)| sides[at + 1..].iter().map(move |far| (near, far, options)));
+            connect_all(pairs.collect()).await
         })
     }
+}
 
-    async fn connect_pair(&self, near: &ClusterContext, far: &ClusterContext) -> anyhow::Result<()> {
-        // Both have to respond before either is changed.
-        let (near, far) = tokio::try_join!(Cluster::open(near.clone()), Cluster::open(far.clone()))?;
-        let (near, far) = (Side::describe(Api::Admin(near.into())), Side::describe(Api::Admin(far.into())));
-        let (near, far) = tokio::try_join!(near, far)?;
-        let Self { share_flows, encryption, dry_run, .. } = *self;
-        connect(near, far, Options { timeout: *self.timeout, share_flows, encryption, dry_run }).await
+/// Connects pairs of clusters at the same time, after all have passed the preflight. A pair that fails does not stop the others.
+async fn connect_all(pairs: Vec<(&Side, &Side, Options)>) -> anyhow::Result<()> {
+    preflight::check_neighbours(pairs.iter().map(|(near, far, _)| [&near.description, &far.description]))?;
+    let run = async |dry_run: bool| {
+        let outcomes = stream::iter(&pairs).map(async |&(near, far, options)| {
+            let progress = if dry_run == options.dry_run {
+                options.progress.min(Progress::Result)
+            } else {
+                Progress::Nothing
+            };
+            let outcome = connect(near.clone(), far.clone(), Options { dry_run, progress, ..options }).await;
+            outcome.inspect_err(|error| eprintln!("{} {near} - {far}: {error:#}", Mark::Bad)).is_ok()
+        });
+        outcomes.buffer_unordered(PAIRS_AT_ONCE).filter(|is_ok| ready(!is_ok)).count().await
+    };
+    let (all, refused) = (pairs.len(), run(true).await);
+    ensure!(refused == 0, "{refused} of {all} pairs cannot be connected; nothing was changed");
+    if pairs.iter().all(|(.., options)| options.dry_run) {
+        return Ok(());
     }
+    // Otherwise the pairs that wait would begin after an interruption.
+    let (mut signals, mut running) = (Signals::new()?, pin!(run(false)));
+    let failed = tokio::select! {
+        failed = &mut running => failed,
+        () = signals.next() => {
+            pairs.iter().for_each(|(near, ..)| near.shared.is_interrupted.set(true));
+            running.await
+        }
+    };
+    ensure!(failed == 0, "{failed} of {all} pairs have failed; the others are connected");
+    Ok(())
 }
 
 /// Settings of `clusterctl join`.
@@ -150,7 +184,18 @@ pub(crate) async fn join(
         );
     }
     // The invite ends with the confirmation of the other cluster, which comes last.
-    connect(near, far, Options { timeout, share_flows: None, encryption: Some(encryption), dry_run }).await
+    connect(
+        near,
+        far,
+        Options {
+            timeout,
+            share_flows: None,
+            encryption: Some(encryption),
+            dry_run,
+            progress: Progress::Steps,
+        },
+    )
+    .await
 }
 
 pub(crate) fn parse_timeout(text: &str) -> Result<humantime::Duration, String> {
@@ -169,6 +214,29 @@ struct Options {
     /// `None` leaves connected clusters as they are.
     encryption: Option<Encryption>,
     dry_run: bool,
+    progress: Progress,
+}
+
+/// What is printed about a pair of clusters.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Progress {
+    Nothing,
+    Result,
+    Steps,
+}
+
+impl Progress {
+    fn step(self, text: impl fmt::Display) -> anyhow::Result<()> {
+        if self == Self::Steps { print_line(text) } else { Ok(()) }
+    }
+
+    fn success(self, text: fmt::Arguments<'_>) -> anyhow::Result<()> {
+        self.step(format_args!("  {} {}", Mark::Good, escaped(&text.to_string())))
+    }
+
+    fn result(self, text: fmt::Arguments<'_>) -> anyhow::Result<()> {
+        if self >= Self::Result { print_line(text) } else { Ok(()) }
+    }
 }
 
 #[derive(Default)]
@@ -179,13 +247,23 @@ struct PeerChange {
 }
 
 /// One of the two clusters.
+#[derive(Clone)]
 struct Side {
     api: Api,
+    shared: Rc<Shared>,
     description: DescribeClusterResponse,
     /// How far the cluster's clock is ahead of this machine's.
     clock_ahead_micros: i64,
     /// Set before the confirmation is sent. If that call fails, the cluster may have confirmed or not.
     confirming: bool,
+}
+
+/// What all pairs with one cluster have in common.
+#[derive(Default)]
+struct Shared {
+    /// The last status, and when it was asked for.
+    status: Mutex<Option<(Instant, Rc<GetStatusResponse>)>>,
+    is_interrupted: Cell<bool>,
 }
 
 impl fmt::Display for Side {
@@ -195,36 +273,38 @@ impl fmt::Display for Side {
 }
 
 async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow::Result<()> {
-    let start = Instant::now();
-    print_line("Preflight")?;
+    let (start, progress) = (Instant::now(), options.progress);
+    ensure!(!near.shared.is_interrupted.get(), "interrupted");
+    progress.step("Preflight")?;
     let is_connected = preflight::check(&near.description, &far.description)?;
     options.encryption = options.encryption.or((!is_connected).then_some(Encryption::On));
     preflight::check_encryption([&near.description, &far.description], options.encryption)?;
     let of_far = near.add_peer(&far.description, None).await?.node_cidrs;
     let of_near = far.add_peer(&near.description, None).await?.node_cidrs;
     let (a, b) = (&near.description, &far.description);
-    print_success(format_args!(
+    progress.success(format_args!(
         "clusters {near} (ID {}) and {far} (ID {}), in a mesh of up to {} clusters",
         a.id, b.id, a.max_clusters
     ))?;
-    print_success(format_args!(
+    progress.success(format_args!(
         "pod CIDRs do not overlap: {} and {}",
         a.pod_cidrs.join(", "),
         b.pod_cidrs.join(", ")
     ))?;
-    print_success(format_args!(
+    progress.success(format_args!(
         "{near} may have nodes in {}, and {far} in {}",
         listed(&of_near),
         listed(&of_far)
     ))?;
     let skew = near.clock_ahead_micros.abs_diff(far.clock_ahead_micros);
-    print_success(format_args!("clocks differ by {}", millis(skew)))?;
+    progress.success(format_args!("clocks differ by {}", millis(skew)))?;
     if options.dry_run {
-        return print_line(format_args!("clusters {near} and {far} can be connected; nothing was changed"));
+        return progress
+            .result(format_args!("clusters {near} and {far} can be connected; nothing was changed"));
     }
 
     if let Some(target) = options.encryption.filter(|_| is_connected) {
-        encryption::switch([&near, &far], target, options.timeout).await?;
+        encryption::switch([&near, &far], target, options).await?;
     }
     let outcome = tokio::select! {
         outcome = change_both(&mut near, &mut far, options, is_connected) => outcome,
@@ -237,27 +317,27 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         undo(&mut near, &mut far).await;
         return Err(error);
     }
-    print_line(format_args!("connected {near} and {far} in {:.1} s", start.elapsed().as_secs_f64()))
+    progress.result(format_args!("connected {near} and {far} in {:.1} s", start.elapsed().as_secs_f64()))
 }
 
 /// All steps that change something. If one fails, the caller undoes them.
 async fn change_both(
     near: &mut Side,
     far: &mut Side,
-    Options { timeout, share_flows, encryption, .. }: Options,
+    Options { timeout, share_flows, encryption, progress, .. }: Options,
     is_connected: bool,
 ) -> anyhow::Result<()> {
-    print_line("Certificates")?;
+    progress.step("Certificates")?;
     let for_near = near.certificate_from(far).await?;
     let for_far = far.certificate_from(near).await?;
-    print_success(format_args!(
+    progress.success(format_args!(
         "{near} and {far} signed certificates for each other; private keys stay in their cluster"
     ))?;
 
     if !is_connected {
         wait_until_old_reports_are_gone(near, far, Deadline::now() + timeout).await?;
     }
-    print_line("Peers")?;
+    progress.step("Peers")?;
     let confirm_within = timeout + CONFIRM_MARGIN;
     let change = |certificate| {
         Some(PeerChange { certificate, confirm_within, encrypt: encryption == Some(Encryption::On) })
@@ -265,25 +345,25 @@ async fn change_both(
     let (a, b) = (near.description.clone(), far.description.clone());
     let revision_near = near.add_peer(&b, change(for_near)).await?.revision;
     let revision_far = far.add_peer(&a, change(for_far)).await?.revision;
-    print_success(format_args!(
+    progress.success(format_args!(
         "{near} has the peer {far} (revision {revision_near}), {far} has the peer {near} (revision {revision_far})"
     ))?;
 
-    print_line("Verify")?;
+    progress.step("Verify")?;
     let proof = wait_until_verified(near, far, Deadline::now() + timeout).await?;
-    print_success(format_args!("all nodes have the records of the other cluster: {}", proof.records))?;
-    print_success(format_args!("all {} paths between nodes work: {}", proof.paths, proof.round_trips))?;
+    progress.success(format_args!("all nodes have the records of the other cluster: {}", proof.records))?;
+    progress.success(format_args!("all {} paths between nodes work: {}", proof.paths, proof.round_trips))?;
     if proof.wireguard.is_empty() {
-        print_line("  - the traffic is not encrypted")?;
+        progress.step("  - the traffic is not encrypted")?;
     } else {
-        print_success(format_args!(
+        progress.success(format_args!(
             "the traffic is encrypted with WireGuard ({})",
             proof.wireguard.join(" and ")
         ))?;
     }
     if !proof.missing_nodes.is_empty() {
         let nodes = escaped(&proof.missing_nodes.join(", "));
-        print_line(format_args!("  - left out, because their agents do not report: {nodes}"))?;
+        progress.step(format_args!("  - left out, because their agents do not report: {nodes}"))?;
     }
     near.confirm(&b.name, share_flows).await?;
     far.confirm(&a.name, share_flows).await
@@ -359,6 +439,10 @@ async fn undo(near: &mut Side, far: &mut Side) {
 }
 
 impl Side {
+    async fn open(context: ClusterContext) -> anyhow::Result<Self> {
+        Self::describe(Api::Admin(Cluster::open(context).await?.into())).await
+    }
+
     async fn describe(api: Api) -> anyhow::Result<Self> {
         // The first call through the Kubernetes API is slow, which would look like a difference of clocks.
         let first = api.describe_cluster(DescribeClusterRequest {}).await;
@@ -370,6 +454,7 @@ impl Side {
         let now = i64::midpoint(sent, now_micros());
         Ok(Self {
             api,
+            shared: Rc::default(),
             clock_ahead_micros: description.clock_micros.saturating_sub(now),
             description,
             confirming: false,
@@ -408,9 +493,17 @@ impl Side {
         added.map_err(|status| self.api.error(&status))
     }
 
-    async fn status(&self) -> anyhow::Result<GetStatusResponse> {
-        let status = self.api.get_status(GetStatusRequest::default()).await;
-        status.map_err(|status| self.api.error(&status))
+    /// Returns a status that is newer than this call. Pairs that ask at the same time get the same one.
+    async fn status(&self) -> anyhow::Result<Rc<GetStatusResponse>> {
+        let (called, mut last) = (Instant::now(), self.shared.status.lock().await);
+        if let Some((_, status)) = last.as_ref().filter(|(asked, _)| *asked >= called) {
+            return Ok(Rc::clone(status));
+        }
+        let (asked, request) =
+            (Instant::now(), GetStatusRequest { without_paths: false, without_services: true });
+        let status = Rc::new(self.api.get_status(request).await.map_err(|status| self.api.error(&status))?);
+        *last = Some((asked, Rc::clone(&status)));
+        Ok(status)
     }
 
     async fn confirm(&mut self, peer: &str, allow_flows: Option<bool>) -> anyhow::Result<()> {
@@ -430,10 +523,6 @@ impl Side {
         let removed = self.api.remove_peer(RemovePeerRequest { peer: peer.to_owned() }).await;
         removed.map(|_| true).map_err(|status| self.api.error(&status))
     }
-}
-
-fn print_success(text: fmt::Arguments<'_>) -> anyhow::Result<()> {
-    print_line(format_args!("  {} {}", Mark::Good, escaped(&text.to_string())))
 }
 
 fn millis(micros: u64) -> String {

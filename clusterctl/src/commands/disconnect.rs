@@ -58,7 +58,10 @@ impl Disconnect {
             let (near, far) =
                 tokio::join!(with_name(open(near), &self.near), with_name(open(far), &self.far));
             let (near_is_up, far_is_up) = (near.0.is_ok(), far.0.is_ok());
-            let needs = [needs_peer(&near.0, &far.1).await, needs_peer(&far.0, &near.1).await];
+            let needs = [
+                needs_peer(near.0.as_ref().ok(), &far.1).await,
+                needs_peer(far.0.as_ref().ok(), &near.1).await,
+            ];
             // With --force, a cluster that cannot answer is no reason to stop.
             let needs =
                 needs.into_iter().map(|needs| if self.force { Ok(needs.unwrap_or(true)) } else { needs });
@@ -112,8 +115,8 @@ async fn with_name(
 }
 
 /// Returns whether the clients of a cluster have their last healthy backends in `peer`, and names the services.
-async fn needs_peer(cluster: &anyhow::Result<Cluster>, peer: &str) -> anyhow::Result<bool> {
-    let Ok(cluster) = cluster else { return Ok(false) };
+pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow::Result<bool> {
+    let Some(cluster) = cluster else { return Ok(false) };
     // The same question as before a drain.
     let request = DrainRequest { peer: peer.to_owned(), dry_run: true, ..DrainRequest::default() };
     let services = match cluster.api.clone().drain(request).await {

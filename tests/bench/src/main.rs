@@ -4,6 +4,7 @@
 //! To add a benchmark, write a module with clap arguments and a function `measure` that returns a [`Report`],
 //! and add it to the enum `Bench`.
 
+mod apply;
 mod datapath;
 mod datapath_programs;
 mod dns;
@@ -51,6 +52,7 @@ Examples:
 
 #[derive(Subcommand)]
 enum Bench {
+    Apply(apply::Args),
     Datapath(datapath::Args),
     DatapathPrograms(datapath_programs::Args),
     Dns(dns::Args),
@@ -93,6 +95,7 @@ fn main() -> ExitCode {
 
 fn run(args: Args) -> Result<()> {
     let report: Report = match args.bench {
+        Bench::Apply(apply) => apply.measure()?,
         Bench::Datapath(datapath) => datapath.measure()?,
         Bench::DatapathPrograms(programs) => programs.measure()?,
         Bench::Dns(dns) => dns.measure()?,

@@ -332,12 +332,15 @@ pub(crate) fn config_in(data: &Path) -> PathBuf {
     data.join("clusterctl.yaml")
 }
 
-fn write_config(path: &Path, clusters: [&Deployment; 2]) -> anyhow::Result<()> {
+pub(crate) fn write_config<'a>(
+    path: &Path,
+    clusters: impl IntoIterator<Item = &'a Deployment>,
+) -> anyhow::Result<()> {
     let context = |cluster: &Deployment| {
         let admin = format!("unix://{}", cluster.admin_socket().display());
         json!({ "name": cluster.cluster(), "admin": admin })
     };
     // JSON is YAML.
-    let config = json!({ "clusters": clusters.map(context) });
+    let config = json!({ "clusters": clusters.into_iter().map(context).collect::<Vec<_>>() });
     fs::write(path, config.to_string()).with_context(|| format!("cannot write {}", path.display()))
 }

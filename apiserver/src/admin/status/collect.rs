@@ -36,7 +36,8 @@ impl AdminContext {
         let peer_snapshot = |(name, record): (&ClusterName, &Peer)| {
             let state = states.get(name).map(|state| state.borrow().clone()).unwrap_or_default();
             let certificate = self.keys.files.certificate(name).map(|certificate| certificate.validity());
-            (name.clone(), PeerSnapshot { record: record.clone(), state, certificate })
+            let reads_flows = readers.records.get(name).is_some_and(|reader| reader.reads_flows);
+            (name.clone(), PeerSnapshot { record: record.clone(), state, reads_flows, certificate })
         };
         let replicas = self.replicas(clock).await?;
         let traffic = match self.traffic().await {

@@ -66,7 +66,11 @@ fn snapshot() -> StatusSnapshot {
         replicas: vec![],
         nodes: [(name("n1"), node)].into(),
         reports: [(name("n1"), report)].into(),
-        peers: [(cluster("lyon"), PeerSnapshot { record, state, certificate: Some(valid_for(300)) })].into(),
+        peers: [(
+            cluster("lyon"),
+            PeerSnapshot { reads_flows: false, record, state, certificate: Some(valid_for(300)) },
+        )]
+        .into(),
         services: [].into(),
         backends: Backends::default(),
         traffic: TrafficRecords::default(),

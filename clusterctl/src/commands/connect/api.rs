@@ -73,9 +73,14 @@ calls! {
 }
 
 impl Api {
+    /// `None` with an invite.
+    pub(super) const fn cluster(&self) -> Option<&Cluster> {
+        if let Self::Admin(cluster) = self { Some(cluster) } else { None }
+    }
+
     /// Only administrators can do that.
     pub(super) async fn set_encryption(&self, request: SetEncryptionRequest) -> Result<(), Status> {
-        let Self::Admin(cluster) = self else {
+        let Some(cluster) = self.cluster() else {
             return Err(Status::permission_denied("an invite cannot change a connection"));
         };
         cluster.api.clone().set_encryption(request).await.map(drop)

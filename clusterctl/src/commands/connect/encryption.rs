@@ -14,10 +14,11 @@ use anyhow::{anyhow, bail};
 use clap::ValueEnum;
 use landbridge_api::admin::{GetStatusResponse, SetEncryptionRequest};
 use landbridge_kvstore_schema::EncryptionMode;
-use landbridge_output::{eprintln, print_line};
+use landbridge_output::eprintln;
+use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::{Side, print_success, verify, wait_for};
+use super::{Options, Side, verify, wait_for};
 use crate::terminal::signals::Signals;
 
 /// Longest wait for nodes to take a step that stops the traffic of those that do not.
@@ -25,16 +26,18 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this time, nodes have reported if plain packets do not pass.
 const PROBE_TIME: Duration = Duration::from_secs(3);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Encryption {
     /// With WireGuard
     #[value(alias = "wireguard")]
+    #[serde(alias = "wireguard")]
     On,
     /// For private networks without NAT
     Off,
 }
 
-pub(super) async fn switch(sides: [&Side; 2], target: Encryption, timeout: Duration) -> anyhow::Result<()> {
+pub(super) async fn switch(sides: [&Side; 2], target: Encryption, options: Options) -> anyhow::Result<()> {
     let target = if target == Encryption::On { EncryptionMode::On } else { EncryptionMode::Off };
     let (near, far) = tokio::try_join!(sides[0].status(), sides[1].status())?;
     let before = verify::modes([&near, &far]);
@@ -42,10 +45,10 @@ pub(super) async fn switch(sides: [&Side; 2], target: Encryption, timeout: Durat
         return Ok(());
     }
     check_ready([&near, &far])?;
-    print_line("Encryption")?;
+    options.progress.step("Encryption")?;
     let mut signals = Signals::new()?;
     let outcome = tokio::select! {
-        outcome = take_steps(sides, before, target, timeout) => outcome,
+        outcome = take_steps(sides, before, target, options) => outcome,
         () = signals.next() => Err(anyhow!("interrupted")),
     };
     let Err(error) = outcome else { return Ok(()) };
@@ -60,7 +63,7 @@ async fn take_steps(
     sides: [&Side; 2],
     before: [EncryptionMode; 2],
     target: EncryptionMode,
-    timeout: Duration,
+    Options { timeout, progress, .. }: Options,
 ) -> anyhow::Result<()> {
     let step = async |mode: EncryptionMode, timeout: Duration| {
         set(sides, [mode; 2]).await?;
@@ -80,15 +83,15 @@ async fn take_steps(
             bail!("cannot switch the encryption off: {}", verify::with_advice(&missing));
         }
         step(target, timeout).await?;
-        return print_success(format_args!("all nodes send plain packets"));
+        return progress.success(format_args!("all nodes send plain packets"));
     }
     // A cluster that encrypts already does not return to plain text.
     if !before.contains(&EncryptionMode::On) {
         step(EncryptionMode::Prepared, timeout).await?;
-        print_success(format_args!("all nodes have WireGuard sessions with each other"))?;
+        progress.success(format_args!("all nodes have WireGuard sessions with each other"))?;
     }
     step(target, timeout.min(STEP_TIMEOUT)).await?;
-    print_success(format_args!("all nodes send and accept only encrypted packets"))
+    progress.success(format_args!("all nodes send and accept only encrypted packets"))
 }
 
 /// Refuses a switch that some nodes could not follow.

@@ -2,8 +2,11 @@
 //!
 //! Each cluster also checks the names, IDs and address ranges of the new peer against its other peers.
 
+use std::collections::BTreeMap;
+
 use anyhow::bail;
 use landbridge_api::admin::DescribeClusterResponse;
+use landbridge_kvstore_schema::IpPrefix;
 
 use super::Encryption;
 
@@ -64,6 +67,38 @@ pub(super) fn check_encryption(
     Ok(())
 }
 
+/// Checks that the new peers of each cluster fit together. The cluster itself would notice a conflict only after the first one.
+pub(super) fn check_neighbours<'a>(
+    pairs: impl Iterator<Item = [&'a DescribeClusterResponse; 2]>,
+) -> anyhow::Result<()> {
+    let mut peers: BTreeMap<&str, Vec<&DescribeClusterResponse>> = BTreeMap::new();
+    let cidrs = |cluster: &'a DescribeClusterResponse| {
+        cluster.pod_cidrs.iter().filter_map(|cidr| cidr.parse::<IpPrefix>().ok())
+    };
+    for (own, new) in pairs.flat_map(|[near, far]| [(near, far), (far, near)]) {
+        let known = peers.entry(&own.name).or_default();
+        for other in known.iter().filter(|other| other.ca_fingerprint != new.ca_fingerprint) {
+            let overlaps = |one: &IpPrefix| {
+                cidrs(other).any(|two| one.contains(two.network()) || two.contains(one.network()))
+            };
+            let shared = (new.id == other.id).then(|| format!("the ID {}", new.id));
+            let shared = shared.or_else(|| (new.name == other.name).then(|| "their name".to_owned()));
+            if let Some(shared) =
+                shared.or_else(|| cidrs(new).find(overlaps).map(|cidr| format!("addresses in {cidr}")))
+            {
+                bail!(
+                    "clusters {} and {} share {shared}, so cluster {} cannot have both as peers: leave one of them out",
+                    other.name,
+                    new.name,
+                    own.name
+                );
+            }
+        }
+        known.push(new);
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,6 +119,21 @@ mod tests {
     #[test]
     fn different_clusters_can_be_connected() {
         assert!(!check(&cluster("a", 1), &cluster("b", 2)).unwrap());
+    }
+
+    #[test]
+    fn the_spokes_of_a_hub_have_to_differ() {
+        let spoke = |name, id, cidr: &str| DescribeClusterResponse {
+            pod_cidrs: vec![cidr.to_owned()],
+            ..cluster(name, id)
+        };
+        let (hub, first) = (cluster("hub", 1), spoke("a", 2, "10.2.0.0/16"));
+        let with = |second| {
+            check_neighbours([[&hub, &first], [&second, &hub]].into_iter()).map_err(|error| error.to_string())
+        };
+        assert_eq!(with(spoke("b", 3, "10.3.0.0/16")), Ok(()));
+        assert!(with(spoke("b", 2, "10.3.0.0/16")).unwrap_err().contains("a and b share the ID 2"));
+        assert!(with(spoke("b", 3, "10.2.8.0/24")).unwrap_err().contains("share addresses in 10.2.8.0/24"));
     }
 
     #[test]

@@ -1,0 +1,185 @@
+//! `clusterctl apply`: makes the connections between clusters what a file says.
+//!
+//! New connections come first, so that the services of a cluster keep backends while it gets other peers.
+
+mod plan;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use futures_util::future::try_join_all;
+use landbridge_api::admin::RemovePeerRequest;
+use landbridge_output::{API_VERSION, Format, Mark, eprintln, escaped, print_line};
+use serde_json::json;
+
+use self::plan::{Action, Difference, Mesh, Settings};
+use super::{Options, Progress, Side, connect_all, parse_timeout};
+use crate::client::contexts::Contexts;
+use crate::commands::disconnect::needs_peer;
+use crate::{PROBLEMS, REFUSED, runtime};
+
+/// Connect and disconnect clusters as a file says
+///
+/// It changes only connections between the clusters that the file lists, and needs all of them. Each pair is connected as by
+/// `clusterctl connect`, and all at the same time. Settings that the file leaves out stay as they are.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Apply {
+    /// The mesh in YAML; - for the standard input
+    #[arg(short, long, alias = "filename", value_name = "FILE")]
+    file: PathBuf,
+    /// Print the difference and check that it can be applied, without changes
+    #[arg(long)]
+    dry_run: bool,
+    /// Disconnect clusters also if services lose their last healthy backends
+    #[arg(long)]
+    force: bool,
+    /// Undo a new connection if its nodes are not connected after this time, at most 30m
+    #[arg(long, default_value = "1m", value_name = "DURATION", value_parser = parse_timeout)]
+    timeout: humantime::Duration,
+    /// Output format of the difference
+    #[arg(short, long, default_value = "table", value_name = "FORMAT", value_parser = Format::without_columns())]
+    output: Format,
+    #[command(flatten)]
+    contexts: Contexts,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  # Connect each cluster to all others
+  echo 'clusters: [a, b, c]' | clusterctl apply -f -
+
+  # mesh.yaml has `clusters: [a, b, c]` and `connections: [{hub: a, spokes: [b, c]}]`
+  clusterctl apply -f mesh.yaml --dry-run
+
+Exit codes:
+  0  the connections are as in the file
+  1  failure
+  3  with --dry-run: they differ
+  6  refused to disconnect, because services have no healthy backend elsewhere";
+
+impl Apply {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let text = if self.file.as_os_str() == "-" {
+            io::read_to_string(io::stdin())
+        } else {
+            fs::read_to_string(&self.file)
+        };
+        let mesh = text.map_err(Into::into).and_then(|text| Mesh::parse(&text));
+        let mesh = mesh.with_context(|| format!("cannot read the mesh {}", self.file.display()))?;
+        let contexts = self.contexts.find_all(&mesh.clusters)?;
+        runtime()?.block_on(async {
+            let sides =
+                try_join_all(contexts.into_iter().map(Side::open)).await.context("nothing was changed")?;
+            check_names(&mesh, &sides)?;
+            let statuses = try_join_all(sides.iter().map(Side::status)).await?;
+            let differences = mesh.differences(&statuses.iter().map(|status| &**status).collect::<Vec<_>>());
+            let document = self.output.document(
+                &json!({"apiVersion": API_VERSION, "kind": "MeshDifference", "items": differences}),
+            )?;
+            let progress = if document.is_some() { Progress::Nothing } else { Progress::Result };
+            document.map(print_line).transpose()?;
+            for difference in &differences {
+                progress.result(format_args!("{}", escaped(&difference.to_string())))?;
+            }
+            if !self.change(&mesh, sides, &differences, progress).await? {
+                eprintln!("these clusters stay connected; start backends elsewhere, or use --force");
+                return Ok(ExitCode::from(REFUSED));
+            }
+            if self.dry_run && !differences.is_empty() {
+                progress.result(format_args!("nothing was changed (--dry-run)"))?;
+                return Ok(ExitCode::from(PROBLEMS));
+            }
+            let (clusters, pairs) = (mesh.clusters.len(), mesh.connections.len());
+            progress.result(format_args!(
+                "{} the mesh is as in the file: {clusters} clusters, {pairs} connected pairs",
+                Mark::Good
+            ))?;
+            Ok(ExitCode::SUCCESS)
+        })
+    }
+
+    /// Returns false if it has refused to disconnect a pair.
+    async fn change(
+        &self,
+        mesh: &Mesh,
+        mut sides: Vec<Side>,
+        differences: &[Difference],
+        progress: Progress,
+    ) -> anyhow::Result<bool> {
+        let with = |action| {
+            differences
+                .iter()
+                .filter(move |difference| difference.action == action)
+                .map(|difference| difference.pair)
+        };
+        for [one, other] in with(Action::Repair) {
+            if !self.dry_run {
+                disconnect(&sides[one], &sides[other]).await?;
+            }
+            for (own, peer) in
+                [(one, other), (other, one)].map(|(own, peer)| (own, sides[peer].description.name.clone()))
+            {
+                sides[own].description.peers.retain(|known| *known != peer);
+            }
+        }
+        let pairs =
+            [Action::Connect, Action::Repair, Action::Change].into_iter().flat_map(with).map(|pair| {
+                let Settings { encryption, share_flows } = mesh.connections[&pair];
+                let progress = if self.dry_run { Progress::Nothing } else { progress };
+                (
+                    &sides[pair[0]],
+                    &sides[pair[1]],
+                    Options {
+                        timeout: *self.timeout,
+                        share_flows,
+                        encryption,
+                        dry_run: self.dry_run,
+                        progress,
+                    },
+                )
+            });
+        connect_all(pairs.collect()).await?;
+
+        let mut is_complete = true;
+        // One after the other, because each takes backends away that the next one may count on.
+        for [near, far] in with(Action::Disconnect).map(|pair| pair.map(|at| &sides[at])) {
+            let needs =
+                async |own: &Side, peer: &Side| needs_peer(own.api.cluster(), &peer.description.name).await;
+            if !self.force && (needs(near, far).await? | needs(far, near).await?) {
+                // A dry run has not made the connections that may bring other backends.
+                is_complete = self.dry_run;
+            } else if !self.dry_run {
+                disconnect(near, far).await?;
+                progress.result(format_args!("disconnected {near} and {far}"))?;
+            }
+        }
+        Ok(is_complete)
+    }
+}
+
+/// Peers are known by the names that clusters call themselves.
+fn check_names(mesh: &Mesh, sides: &[Side]) -> anyhow::Result<()> {
+    let mut names = BTreeMap::new();
+    for (listed, side) in mesh.clusters.iter().zip(sides) {
+        if let Some(other) = names.insert(&side.description.name, listed) {
+            bail!("{other} and {listed} both lead to a cluster with the name {side}: list each cluster once");
+        }
+    }
+    Ok(())
+}
+
+async fn disconnect(near: &Side, far: &Side) -> anyhow::Result<()> {
+    for (own, peer) in [(near, far), (far, near)] {
+        let removed = own.api.remove_peer(RemovePeerRequest { peer: peer.description.name.clone() }).await;
+        removed
+            .map_err(|status| own.api.error(&status))
+            .with_context(|| format!("cannot disconnect {near} and {far}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,249 @@
+//! The file of a mesh, and its difference to the clusters. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use anyhow::{anyhow, bail, ensure};
+use landbridge_api::admin::{GetStatusResponse, PeerStatus};
+use landbridge_output::API_VERSION;
+use serde::{Deserialize, Serialize};
+
+use crate::commands::connect::Encryption;
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct File {
+    api_version: Option<String>,
+    kind: Option<String>,
+    clusters: Vec<String>,
+    /// Without it, all clusters are connected to each other.
+    #[serde(default, deserialize_with = "present")]
+    connections: Option<Vec<Group>>,
+    encryption: Option<Encryption>,
+    share_flows: Option<bool>,
+}
+
+/// An empty field is an error: it could mean all connections, or none.
+fn present<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<Vec<Group>>, D::Error> {
+    let groups = Option::deserialize(field)?;
+    groups.map(Some).ok_or_else(|| {
+        serde::de::Error::custom("connections is empty: write [] for none, or leave it out for all")
+    })
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+struct Group {
+    between: Vec<String>,
+    hub: Option<String>,
+    spokes: Vec<String>,
+    encryption: Option<Encryption>,
+    share_flows: Option<bool>,
+}
+
+/// `None` leaves a connection as it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Settings {
+    pub(super) encryption: Option<Encryption>,
+    pub(super) share_flows: Option<bool>,
+}
+
+/// Two positions in [`Mesh::clusters`], the lower one first.
+pub(super) type Pair = [usize; 2];
+
+#[derive(Debug)]
+pub(super) struct Mesh {
+    pub(super) clusters: Vec<String>,
+    pub(super) connections: BTreeMap<Pair, Settings>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Action {
+    Connect,
+    /// Only one cluster has the other as its peer. That is removed first.
+    Repair,
+    Change,
+    Disconnect,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Difference {
+    #[serde(skip)]
+    pub(super) pair: Pair,
+    pub(super) action: Action,
+    clusters: [String; 2],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    details: Vec<String>,
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let sign = match self.action {
+            Action::Connect | Action::Repair => '+',
+            Action::Change => '~',
+            Action::Disconnect => '-',
+        };
+        write!(f, "{sign} {} - {}", self.clusters[0], self.clusters[1])?;
+        if self.details.is_empty() { Ok(()) } else { write!(f, ": {}", self.details.join(", ")) }
+    }
+}
+
+fn all_pairs(count: usize) -> impl Iterator<Item = Pair> {
+    (0..count).flat_map(move |one| (one + 1..count).map(move |other| [one, other]))
+}
+
+impl Mesh {
+    /// # Errors
+    /// The first mistake in the text.
+    pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
+        let file: File = serde_saphyr::from_str(text).map_err(|error| anyhow!("{error}"))?;
+        let File { api_version, kind, clusters, connections, encryption, share_flows } = file;
+        ensure!(
+            api_version.is_none_or(|version| version == API_VERSION)
+                && kind.is_none_or(|kind| kind == "Mesh"),
+            "this is no mesh: it needs apiVersion {API_VERSION} and kind Mesh"
+        );
+        let mut seen = BTreeSet::new();
+        if let Some(twice) = clusters.iter().find(|name| !seen.insert(*name)) {
+            bail!("clusters has {twice} twice");
+        }
+        ensure!(clusters.len() >= 2, "clusters needs at least two names");
+        let groups =
+            connections.unwrap_or_else(|| vec![Group { between: clusters.clone(), ..Group::default() }]);
+        let mut connections = BTreeMap::new();
+        for (at, group) in groups.iter().enumerate() {
+            let names: Vec<[&String; 2]> = match (&group.between[..], &group.hub, &group.spokes[..]) {
+                (between @ [_, _, ..], None, []) => {
+                    all_pairs(between.len()).map(|pair| pair.map(|at| &between[at])).collect()
+                }
+                ([], Some(hub), spokes @ [_, ..]) => spokes.iter().map(|spoke| [hub, spoke]).collect(),
+                _ => bail!(
+                    "connections[{at}] needs either `between` with two or more clusters, or `hub` and `spokes`"
+                ),
+            };
+            let settings = Settings {
+                encryption: group.encryption.or(encryption),
+                share_flows: group.share_flows.or(share_flows),
+            };
+            for [near, far] in names {
+                let position = |name| {
+                    clusters
+                        .iter()
+                        .position(|known| known == name)
+                        .ok_or_else(|| anyhow!("connections[{at}] has {name}: add it to clusters"))
+                };
+                let (one, other) = (position(near)?, position(far)?);
+                ensure!(one != other, "connections[{at}] connects {near} to itself");
+                let earlier = connections.insert([one.min(other), one.max(other)], settings);
+                ensure!(
+                    earlier.is_none_or(|earlier| earlier == settings),
+                    "connections[{at}] has other settings for {near} and {far} than an earlier entry: keep one of them"
+                );
+            }
+        }
+        Ok(Self { clusters, connections })
+    }
+
+    /// Compares the mesh with the status of each of its clusters.
+    pub(super) fn differences(&self, actual: &[&GetStatusResponse]) -> Vec<Difference> {
+        let peer = |own: usize, other: usize| {
+            actual[own].peers.iter().find(|peer| peer.name == actual[other].cluster)
+        };
+        let compare = |pair @ [one, other]: Pair| {
+            let peers: Vec<&PeerStatus> =
+                [peer(one, other), peer(other, one)].into_iter().flatten().collect();
+            let (action, details) = match (self.connections.get(&pair), peers.len()) {
+                (None, 0) => return None,
+                (None, _) => (Action::Disconnect, Vec::new()),
+                (Some(_), 1) => {
+                    (Action::Repair, vec!["only one of them has the other as its peer".to_owned()])
+                }
+                (Some(settings), 0) => (Action::Connect, settings.changes(&[])),
+                (Some(settings), _) => {
+                    (Action::Change, Some(settings.changes(&peers)).filter(|all| !all.is_empty())?)
+                }
+            };
+            Some(Difference { pair, action, clusters: pair.map(|at| self.clusters[at].clone()), details })
+        };
+        all_pairs(self.clusters.len()).filter_map(compare).collect()
+    }
+}
+
+impl Settings {
+    /// Describes what differs in any of the records. Without records, all that is set.
+    fn changes(self, peers: &[&PeerStatus]) -> Vec<String> {
+        let differs = |is_same: &dyn Fn(&PeerStatus) -> bool| {
+            peers.is_empty() || !peers.iter().all(|peer| is_same(peer))
+        };
+        let mode = self.encryption.map(|mode| if mode == Encryption::On { "on" } else { "off" });
+        let mode = mode.filter(|mode| {
+            differs(&|peer| peer.encryption == *mode || peer.encryption.is_empty() && *mode == "off")
+        });
+        let flows = self.share_flows.filter(|shares| differs(&|peer| peer.reads_flows == *shares));
+        let changes = [
+            peers.iter().any(|peer| !peer.confirmed).then(|| "not confirmed".to_owned()),
+            mode.map(|mode| format!("encryption {mode}")),
+            flows.map(|shares| format!("shareFlows {shares}")),
+        ];
+        changes.into_iter().flatten().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `peers` has the names of the encrypted peers of the clusters a, b, c and d.
+    fn differences(text: &str, peers: [&str; 4]) -> String {
+        let peer = |name: char| PeerStatus {
+            name: name.into(),
+            confirmed: true,
+            encryption: "on".into(),
+            ..PeerStatus::default()
+        };
+        let status = |(name, peers): (char, &str)| GetStatusResponse {
+            cluster: name.into(),
+            peers: peers.chars().map(peer).collect(),
+            ..GetStatusResponse::default()
+        };
+        let actual: Vec<_> = ('a'..).zip(peers).map(status).collect();
+        let found = Mesh::parse(text).unwrap().differences(&Vec::from_iter(&actual));
+        found.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+    }
+
+    #[test]
+    fn only_pairs_of_the_listed_clusters_change() {
+        assert_eq!(differences("clusters: [a, b, c]", ["bd", "a", "", "a"]), "+ a - c; + b - c");
+        assert_eq!(differences("{clusters: [a, b, c], connections: []}", ["bd", "a", "", "a"]), "- a - b");
+        let star = "{clusters: [a, b, c, d], connections: [{hub: b, spokes: [a, c]}, {between: [b, d], encryption: off, shareFlows: true}]}";
+        assert_eq!(
+            differences(star, ["bc", "acd", "a", "b"]),
+            "- a - c; + b - c: only one of them has the other as its peer; ~ b - d: encryption off, shareFlows true"
+        );
+        assert_eq!(
+            differences("{clusters: [a, b], encryption: on, shareFlows: false}", ["b", "a", "", ""]),
+            ""
+        );
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (text, expected) in [
+            ("{clusters: [a, b], conections: []}", "unknown field `conections`"),
+            ("clusters: [a, b]\nconnections:\n", "write [] for none"),
+            ("clusters: [a, b, a]", "has a twice"),
+            ("{kind: Service, clusters: [a, b]}", "this is no mesh"),
+            ("{clusters: [a, b], connections: [{hub: a}]}", "connections[0] needs either"),
+            ("{clusters: [a, b], connections: [{hub: a, spokes: [a]}]}", "connects a to itself"),
+            ("{clusters: [a, b], connections: [{between: [a, c]}]}", "has c: add it to clusters"),
+            (
+                "{clusters: [a, b], connections: [{between: [a, b]}, {between: [b, a], encryption: off}]}",
+                "other settings for b and a",
+            ),
+        ] {
+            let error = Mesh::parse(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+}
