@@ -54,6 +54,7 @@ use crate::services::sockets::{DrainedSockets, SocketTerminator};
 use crate::status::map_pressure::MapPressure;
 use crate::status::metrics::{NodeMetrics, register_pass_duration};
 use crate::status::report::{ReportSources, Reporter};
+use crate::store::apiservers;
 use crate::store::certificate::{CertificateRenewal, CertificateSource, CertificateState};
 use crate::store::feeds::{self, EVENT_QUEUE_LEN, NumberedEvent, PREFIXES};
 
@@ -87,6 +88,7 @@ pub struct Agent {
     node_api: (NodeService, NodeSocket),
     status_server: StatusServer,
     readiness: ReadinessChecks,
+    apiservers_file: Option<PathBuf>,
     certificate_source: Option<CertificateSource>,
     certificate_renewal: Option<CertificateRenewal>,
     /// With the socket of the node API, which the plugin uses.
@@ -154,13 +156,23 @@ impl Agent {
     pub async fn bind(config: Config) -> anyhow::Result<Self> {
         let netlink = Netlink::connect()?;
         let uplinks = preflight::check(&config, &netlink, preflight::Purpose::Start).await?;
-        let client = KvClient::new(config.store.clone())?;
+        let mut options = config.store.clone();
+        if let Some(file) = &config.apiservers_file {
+            options.endpoints.extend(apiservers::read(file)?);
+        }
+        let client = KvClient::new(options)?;
         let state = StateDir::open(&config.state_dir)?;
         let socket = NodeSocket::bind(&config.socket)?;
-        if let Some(source) = &config.certificate_source {
-            source.obtain().await?;
-        }
-        let cidr = pod_cidr(&config, &client, &state).await?;
+        let joining = async {
+            if let Some(source) = &config.certificate_source {
+                source.obtain(&client).await?;
+            }
+            pod_cidr(&config, &client, &state).await
+        };
+        let cidr = tokio::select! {
+            cidr = joining => cidr?,
+            never = apiservers::follow(config.apiservers_file.as_deref(), &client) => never,
+        };
 
         let network = NodeNetwork::set_up(&netlink, &uplinks, cidr, config.routing, config.mtu).await?;
         info!(%uplinks, pod_mtu = network.pod_mtu, "node network set up");
@@ -303,6 +315,7 @@ impl Agent {
             view,
             status_server: StatusServer::bind(&config.status_addresses, readiness, registry).await?,
             readiness: checks_to_pass,
+            apiservers_file: config.apiservers_file,
             certificate_source: config.certificate_source,
             certificate_renewal,
             cni_installation: config.cni_dirs.map(|dirs| (dirs, config.socket)),
@@ -360,8 +373,13 @@ impl Agent {
                 Ok(())
             });
         }
+        let store = self.client.clone();
+        tasks.spawn_cancellable("apiservers", async move {
+            apiservers::follow(self.apiservers_file.as_deref(), &store).await
+        });
         if let Some(source) = self.certificate_source {
-            tasks.spawn_cancellable("certificate renewal", async move { source.run().await });
+            let store = self.client.clone();
+            tasks.spawn_cancellable("certificate renewal", async move { source.run(store).await });
         }
         if let Some(renewal) = self.certificate_renewal {
             tasks.spawn_cancellable("certificate renewal", async move { renewal.run().await });

@@ -21,6 +21,7 @@ use crate::cni::installation::CniDirs;
 use crate::encryption::WireGuardMode;
 use crate::host::node_network::Routing;
 use crate::server::{HubbleConfig, ServerConfig};
+use crate::store::apiservers::{CERTIFICATE_PORT, STORE_PORT};
 use crate::store::certificate::CertificateSource;
 
 /// Timeout of one request to the store.
@@ -61,10 +62,23 @@ pub struct Args {
         env = "LANDBRIDGE_AGENT_KVSTORE_ENDPOINTS",
         value_name = "URL",
         value_delimiter = ',',
-        required = true,
+        required_unless_present = "apiservers_file",
         help_heading = "Store"
     )]
     kvstore_endpoint: Vec<String>,
+    /// File with the URLs of the store, on Kubernetes. The agent follows its changes, and the members of the store
+    ///
+    /// Use it in place of --kvstore-endpoint and --certificate-url.
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_APISERVERS_FILE",
+        value_name = "FILE",
+        conflicts_with = "kvstore_endpoint",
+        requires_all = ["tls_ca", "token"],
+        groups = ["client_certificate", "issuer"],
+        help_heading = "Store"
+    )]
+    apiservers_file: Option<PathBuf>,
     /// CA certificates (PEM) that verify the store
     #[arg(
         long,
@@ -103,7 +117,7 @@ pub struct Args {
         value_name = "URL",
         value_delimiter = ',',
         requires_all = ["tls_ca", "token"],
-        group = "client_certificate",
+        groups = ["client_certificate", "issuer"],
         help_heading = "Store"
     )]
     certificate_url: Vec<String>,
@@ -112,7 +126,7 @@ pub struct Args {
         long,
         env = "LANDBRIDGE_AGENT_TOKEN",
         value_name = "FILE",
-        requires = "certificate_url",
+        requires = "issuer",
         help_heading = "Store"
     )]
     token: Option<PathBuf>,
@@ -478,6 +492,8 @@ pub struct Config {
     pub cluster_id: ClusterId,
     pub node: ObjectName,
     pub store: ClientOptions,
+    /// With it, `store` has no endpoints.
+    pub(crate) apiservers_file: Option<PathBuf>,
     /// `None` if the files of the certificate are made by hand, or the store has no TLS.
     pub(crate) certificate_source: Option<CertificateSource>,
     /// Unix socket of the node API.
@@ -536,7 +552,12 @@ impl Config {
                 Err(_) => vec![Exemption::to_any(port), Exemption::to_any(DNS_PORT)],
             }
         });
-        let exemptions = to_servers.chain([Exemption::between_nodes(self.server.listen.port())]).collect();
+        let to_moving =
+            self.apiservers_file.iter().flat_map(|_| [STORE_PORT, CERTIFICATE_PORT].map(Exemption::to_any));
+        let exemptions = to_servers
+            .chain(to_moving)
+            .chain([Exemption::between_nodes(self.server.listen.port())])
+            .collect();
         HostSettings { is_audited: self.audits_host_policies(), exemptions }
     }
 
@@ -577,6 +598,7 @@ impl TryFrom<Args> for Config {
             cluster_id: ClusterId::new(args.cluster_id, args.max_clusters)?,
             node: args.node,
             store: ClientOptions { endpoints: args.kvstore_endpoint, tls, request_timeout: REQUEST_TIMEOUT },
+            apiservers_file: args.apiservers_file,
             certificate_source,
             socket: args.socket,
             cni_dirs: args.places.cni_dirs(),

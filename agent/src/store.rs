@@ -1,4 +1,5 @@
 //! The connection to the store of the cluster: the records that the agent reads, and its certificate.
 
+pub(crate) mod apiservers;
 pub(crate) mod certificate;
 pub(crate) mod feeds;

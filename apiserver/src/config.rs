@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::env::var_os;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -195,7 +195,7 @@ pub struct ServeArgs {
         env = "LANDBRIDGE_APISERVER_ADVERTISE",
         value_name = "URL",
         value_delimiter = ',',
-        required_unless_present = "replicas",
+        required_unless_present = "placement",
         help_heading = "Store"
     )]
     pub advertise: Vec<String>,
@@ -222,15 +222,30 @@ pub struct ServeArgs {
         value_name = "NAME=URL",
         value_delimiter = ',',
         requires = "name",
+        group = "placement",
         help_heading = "Store"
     )]
     pub replicas: Vec<String>,
-    /// Name of this replica in --replicas
+    /// Address of the node, if Kubernetes places the replicas. They find each other through its API
+    ///
+    /// Raft uses the port after that of --listen. If half of the nodes with a replica are deleted, the store is rebuilt from its
+    /// copies.
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_NODE_ADDRESS",
+        value_name = "IP",
+        requires = "name",
+        conflicts_with = "manifests",
+        group = "placement",
+        help_heading = "Store"
+    )]
+    pub node_address: Option<IpAddr>,
+    /// Name of this replica in --replicas, or that of its node
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_NAME",
         value_name = "NAME",
-        requires = "replicas",
+        requires = "placement",
         help_heading = "Store"
     )]
     pub name: Option<String>,
@@ -393,6 +408,8 @@ pub struct Config {
     pub advertise: Vec<String>,
     /// `None` if this is the only replica.
     pub replicas: Option<Replicas>,
+    /// Whether Kubernetes places the replicas. Then `replicas` has only this one until the start.
+    pub is_placed: bool,
     /// Removes the other replicas from the store's cluster.
     pub force_new_cluster: bool,
     /// Where agents get certificates.
@@ -423,7 +440,7 @@ impl Config {
     }
 
     pub fn has_other_replicas(&self) -> bool {
-        self.replicas.as_ref().is_some_and(|replicas| replicas.others().next().is_some())
+        self.is_placed || self.replicas.as_ref().is_some_and(|replicas| replicas.others().next().is_some())
     }
 
     /// Returns what the records of the cluster depend on, besides its objects.
@@ -464,10 +481,14 @@ impl Config {
 impl TryFrom<ServeArgs> for Config {
     type Error = anyhow::Error;
 
-    fn try_from(args: ServeArgs) -> anyhow::Result<Self> {
+    fn try_from(mut args: ServeArgs) -> anyhow::Result<Self> {
         let cluster = ClusterName::new(&args.cluster).context("--cluster")?;
         let max = max_clusters(args.max_clusters)?;
         let cluster_id = ClusterId::new(args.cluster_id, max).context("--cluster-id")?;
+        if let Some((address, name)) = args.node_address.zip(args.name.as_ref()) {
+            let port = args.listen.port().checked_add(1).context("--listen: Raft needs the next port")?;
+            args.replicas = vec![format!("{name}=https://{}", SocketAddr::new(address, port))];
+        }
         let replicas = Replicas::parse(&args.replicas, args.name.as_deref())?;
         let default = replicas.as_ref().map(|replicas| replicas.own().url_with_port(args.listen.port()));
         let advertise =
@@ -501,6 +522,7 @@ impl TryFrom<ServeArgs> for Config {
             advertise,
             public_urls: args.public_url,
             replicas,
+            is_placed: args.node_address.is_some(),
             force_new_cluster: args.force_new_cluster,
             certificate_listen: args.certificate_listen,
             certificate_validity: args.certificate_validity,
@@ -586,6 +608,7 @@ mod tests {
             listen: "127.0.0.1:0".parse().unwrap(),
             advertise: vec!["https://192.0.2.7:2379".to_owned(), "https://[fd00::7]:2379".to_owned()],
             replicas: vec![],
+            node_address: None,
             name: None,
             force_new_cluster: false,
             certificate_listen: None,

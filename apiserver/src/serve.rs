@@ -43,9 +43,10 @@ use crate::source::brake::follow_prune_requests;
 use crate::source::{Problems, Source, check_availability, connect_kubernetes, kubernetes_addresses};
 use crate::store::ca_replacement;
 use crate::store::data_dir::DataDir;
-use crate::store::replicas::Replicas;
+use crate::store::placement::Placement;
+use crate::store::replicas::{Replica, Replicas};
 use crate::store::users::Admission;
-use crate::store::{LocalRecords, LocalStore, Removed, ReplicaOptions, StoreOptions};
+use crate::store::{LocalRecords, LocalStore, Removed, ReplicaOptions, StoreMembers, StoreOptions};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// How often a replica on Kubernetes looks for the CA, and how often it says that it waits.
@@ -53,6 +54,7 @@ const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CA_CHECKS_PER_LOG: u64 = 10;
 /// A replica that cannot read the objects leaves the publisher lock to the others for this time.
 const OBJECTS_TIMEOUT_WITH_REPLICAS: Duration = Duration::from_mins(1);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the cluster's certificates are checked for renewal.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
@@ -75,12 +77,18 @@ impl Apiserver {
     ///
     /// # Errors
     /// The first part that cannot start. Then nothing runs.
+    #[expect(clippy::too_many_lines, reason = "it starts the parts one after the other")]
     pub async fn start(mut config: Config) -> anyhow::Result<Self> {
         check_addresses(&config)?;
 
         // First, so that probes work during a long start.
-        let StatusPort { tasks: status, addresses: status_addresses, store_ready, metric_sources } =
-            StatusPort::start(&config.status_addresses).await?;
+        let StatusPort {
+            tasks: mut status,
+            addresses: status_addresses,
+            store_ready,
+            has_leader,
+            metric_sources,
+        } = StatusPort::start(&config.status_addresses).await?;
 
         reserve_kubernetes_api(&mut config).await;
         let publishing_tasks = Tasks::new();
@@ -88,11 +96,17 @@ impl Apiserver {
         let objects = source.objects();
 
         let copies = copies(&config, kubernetes.as_ref());
+        let (running, current_replicas) = place(&mut config, kubernetes.as_ref(), &mut status).await?;
         obtain_ca(&config, &copies).await?;
         let data_dir = DataDir::open(&config.data_dir, &config.origin)?;
         let pki = Pki::open(&data_dir.join("pki"), config.cluster(), SystemTime::now())?;
         let pki = Arc::new(pki.limit_validity(config.certificate_validity));
-        let (store, backup) = start_store(&config, &data_dir, &pki, copies.clone()).await?;
+        let (store, backup) = tokio::select! {
+            started = Box::pin(start_store(&config, &data_dir, &pki, copies.clone(), current_replicas)) => started?,
+            error = status.failed() => return Err(error),
+        };
+        running.send_replace(Some(store.members()));
+        status.spawn_cancellable("leader of the store", follow_leader(store.members(), has_leader));
         let client = store.client().clone();
 
         let mut record_tasks = Tasks::new();
@@ -218,6 +232,7 @@ struct StatusPort {
     addresses: Vec<SocketAddr>,
     /// Passes when the store serves all records of this cluster.
     store_ready: ReadinessCheck,
+    has_leader: ReadinessCheck,
     /// Set when all parts run. Until then, most metrics are missing.
     metric_sources: Arc<OnceLock<MetricSources>>,
 }
@@ -225,7 +240,7 @@ struct StatusPort {
 impl StatusPort {
     async fn start(addresses: &[SocketAddr]) -> anyhow::Result<Self> {
         let mut readiness = Readiness::default();
-        let store_ready = readiness.add("store");
+        let (store_ready, has_leader) = (readiness.add("store"), readiness.add("leader"));
         let metric_sources = Arc::new(OnceLock::new());
         let mut registry = registry("apiserver", VERSION);
         registry.register_collector(Box::new(ApiserverMetrics(Arc::clone(&metric_sources))));
@@ -233,7 +248,40 @@ impl StatusPort {
         let addresses = server.local_addresses();
         let mut tasks = Tasks::new();
         tasks.spawn_cancellable("status server", server.run());
-        Ok(Self { tasks, addresses, store_ready, metric_sources })
+        Ok(Self { tasks, addresses, store_ready, has_leader, metric_sources })
+    }
+}
+
+/// Finds the other replicas, if Kubernetes places them. Returns where to put the store once it runs, and the current replicas.
+async fn place(
+    config: &mut Config,
+    kubernetes: Option<&kube::Client>,
+    tasks: &mut Tasks,
+) -> anyhow::Result<(watch::Sender<Option<StoreMembers>>, watch::Receiver<Vec<Replica>>)> {
+    let (running, store) = watch::channel(None);
+    let (placed, current) = watch::channel(Vec::new());
+    match (&mut config.replicas, &config.source, kubernetes) {
+        (Some(replicas), ObjectSource::Kubernetes { namespace, .. }, Some(client)) if config.is_placed => {
+            let (data_dir, own, urls) =
+                (config.data_dir.clone(), replicas.own().clone(), config.advertise.clone());
+            let placement = Placement::new(client.clone(), namespace.clone(), data_dir, own, urls);
+            *replicas = Box::pin(placement.prepare()).await?;
+            tasks.spawn_cancellable("placement of the replicas", Box::pin(placement.follow(store, placed)));
+        }
+        (Some(replicas), ..) => drop(placed.send_replace(replicas.all().to_vec())),
+        _ => {}
+    }
+    Ok((running, current))
+}
+
+/// A replica that is cut off must leave the Service, and must not count for the disruption budget.
+async fn follow_leader(members: StoreMembers, ready: ReadinessCheck) -> anyhow::Result<()> {
+    let mut ticks = interval(LEADER_CHECK_INTERVAL);
+    loop {
+        ticks.tick().await;
+        ready.set(
+            members.has_leader().then_some(()).ok_or_else(|| "this replica reaches no majority".to_owned()),
+        );
     }
 }
 
@@ -301,11 +349,13 @@ async fn start_store(
     data_dir: &DataDir,
     pki: &Pki,
     copies: Copies,
+    current: watch::Receiver<Vec<Replica>>,
 ) -> anyhow::Result<(LocalStore, Backup)> {
     let now = SystemTime::now();
     let replica = |replicas: &Replicas| {
         anyhow::Ok(ReplicaOptions {
             replicas: replicas.clone(),
+            current,
             certificate: pki.replica(&config.hosts(), now)?,
             creates_cluster: replicas.is_first()
                 && (data_dir.creates_cluster() || replicas.others().next().is_none()),

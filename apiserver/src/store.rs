@@ -15,6 +15,7 @@ mod cluster;
 pub mod data_dir;
 mod isolation;
 mod metrics;
+pub(crate) mod placement;
 mod records;
 pub mod replicas;
 pub mod revocation;
@@ -111,7 +112,8 @@ impl LocalStore {
         let files = options.server_certificate;
         let tls = TlsFiles { ca: files.ca, certificate: files.certificate, key: files.key };
         let listen = options.listen;
-        let replicas = options.replica.as_ref().map(|replica| replica.replicas.clone());
+        let replicas =
+            options.replica.as_ref().map(|replica| (replica.replicas.clone(), replica.current.clone()));
         if let Some(replica) = options.replica {
             replica.configure(&options.cluster, listen.ip(), &mut engine);
         }
@@ -149,14 +151,14 @@ impl LocalStore {
         }
         let is_old = skip_lost_revisions(server.engine(), SystemTime::now()).await?;
         let mut tasks = Tasks::new();
-        if let Some(replicas) = replicas {
+        if let Some((replicas, current)) = replicas {
             let (engine, client) = (server.engine().clone(), client.clone());
             tasks.spawn_cancellable("membership of this replica", async move {
                 update_own_url(&engine, &replicas.own().url).await;
                 tokio::select! {
                     checked = check_for_other_clusters(&engine, &replicas) => checked,
                     () = release_lost_lock(&engine, &client) => Ok(()),
-                    () = remove_former_replicas(&engine, &replicas) => Ok(()),
+                    () = remove_former_replicas(&engine, &current) => Ok(()),
                     () = follow_isolation(&engine, &client) => Ok(()),
                 }
             });

@@ -12,7 +12,7 @@ clustermesh:
   apiserver:
     service:
       # `NodePort` or `LoadBalancer` lets other clusters reach the store at these addresses, which stay the same if
-      # the apiserver moves to another node. With `ClusterIP` they use `apiserver.address` and those of the other replicas.
+      # the apiserver moves to another node. With `ClusterIP` they follow the addresses of its nodes, while one of these stays.
       type: ClusterIP
       # Of the Service, for example to ask a cloud for an internal load balancer
       annotations: {}
@@ -37,7 +37,7 @@ image:
 imagePullSecrets: []
 
 # Address or name of the Kubernetes API server. Its service address works only after Landbridge has started. With
-# `hostIP`, each apiserver of Landbridge uses the API server on its own node.
+# `hostIP`, each apiserver of Landbridge runs on a node of the control plane, and uses the API server there.
 k8sServiceHost: ""
 # Its port
 k8sServicePort: 6443
@@ -148,17 +148,12 @@ maxUnavailable: 10%
 
 # The apiserver, which runs the store of this cluster
 apiserver:
-  # Node that runs it and keeps its data in /var/lib/landbridge/apiserver
-  node: ""
-  # IP address of that node, for agents and other clusters
-  address: ""
-  # Number of nodes that run it. With 3, the cluster survives the loss of any of them. `clusterctl` chooses the nodes, and
-  # three if the cluster has as many for its control plane.
-  replicas: 1
-  # Nodes of the further replicas, each with `name` and `address`
-  otherNodes: []
-  # Continue with the first node alone, after most others were lost for good, or to go back to one replica
-  forceNewCluster: false
+  # 1, 3 or 5, each on another node, and in different zones if possible. With 0, there are three if the cluster has as many nodes
+  replicas: 0
+  # Labels of the nodes that may run it
+  nodeSelector: {}
+  # Besides those for control planes, and for nodes without a network
+  tolerations: []
   # Of each replica
   resources: {requests: {cpu: 100m, memory: 200Mi}}
 

@@ -4,6 +4,7 @@
 
 mod conformance;
 mod pods;
+mod replacement;
 mod traffic;
 
 use std::process::{Command, Stdio};
@@ -47,6 +48,20 @@ fn pods_have_the_network_that_kubernetes_defines() {
     traffic::a_failed_probe_restarts_the_container(&cluster);
     traffic::a_deleted_pod_leaves_nothing(&cluster);
     traffic::a_node_returns_after_a_power_failure(&mut cluster);
+}
+
+#[test]
+fn nodes_are_replaced_without_a_command() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Kubernetes, Requirement::Helm]) {
+        return;
+    }
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let (landbridge, kubernetes) = (Programs::beside_this().unwrap(), KubernetesPrograms::find().unwrap());
+    let spec = LabSpec::new(LabName::unique("replace").unwrap()).with_clusters(1, 8, 0);
+    let lab = Lab::start(spec.with_pods(PodWiring::Unwired)).unwrap();
+    replacement::all_nodes_are_replaced(
+        &mut Kubernetes::start(&lab, "a", &landbridge, &kubernetes, PodNetwork::None).unwrap(),
+    );
 }
 
 fn the_manifests_of_the_guides_are_valid(cluster: &Kubernetes) {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, anyhow, bail};
 use landbridge_api::certificates::v1::SignAgentCertificateRequest;
 use landbridge_api::certificates::v1::certificates_client::CertificatesClient;
-use landbridge_kvstore_client::TlsFiles;
+use landbridge_kvstore_client::{KvClient, TlsFiles};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::time::sleep;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
@@ -27,6 +27,7 @@ pub(crate) use self::client_certificate::CertificateState;
 pub(crate) use self::renewal::CertificateRenewal;
 
 use self::client_certificate::ClientCertificate;
+use super::apiservers::certificate_urls;
 use crate::host::files::replace;
 
 /// Certificates are valid for 30 days.
@@ -46,7 +47,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Gets certificates from the apiserver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CertificateSource {
-    /// URLs where apiservers issue certificates.
+    /// URLs where apiservers issue certificates. Empty for those of the store.
     pub(crate) urls: Vec<String>,
     /// Service account token of this pod. Kubernetes renews the file.
     pub(crate) token: PathBuf,
@@ -59,10 +60,10 @@ impl CertificateSource {
     ///
     /// # Errors
     /// If the node has no certificate after two minutes.
-    pub(crate) async fn obtain(&self) -> anyhow::Result<()> {
+    pub(crate) async fn obtain(&self, store: &KvClient) -> anyhow::Result<()> {
         let begin = Instant::now();
         let mut next_log = begin;
-        while let Err(error) = self.renew().await {
+        while let Err(error) = self.renew(store).await {
             if self.files.certificate.exists() {
                 warn!(error = format!("{error:#}"), "cannot renew the certificate, using the existing one");
                 return Ok(());
@@ -81,7 +82,7 @@ impl CertificateSource {
 
     /// Renews the certificate every day, and if the cluster has a new CA. The first time is soon, because the one from
     /// the start may be unusable.
-    pub(crate) async fn run(self) -> ! {
+    pub(crate) async fn run(self, store: KvClient) -> ! {
         let mut renewed: Option<Instant> = None;
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -92,7 +93,7 @@ impl CertificateSource {
             {
                 continue;
             }
-            match self.renew().await {
+            match self.renew(&store).await {
                 Ok(()) => renewed = Some(Instant::now()),
                 Err(error) => warn!(error = format!("{error:#}"), "cannot renew the certificate, will retry"),
             }
@@ -100,12 +101,13 @@ impl CertificateSource {
     }
 
     /// Asks one apiserver after the other.
-    async fn renew(&self) -> anyhow::Result<()> {
+    async fn renew(&self, store: &KvClient) -> anyhow::Result<()> {
         let certificate_request = request_for(&self.key()?)?;
         let token = read(&self.token)?.trim().to_owned();
         let request = SignAgentCertificateRequest { token, certificate_request };
         let mut errors = Vec::new();
-        for url in &self.urls {
+        let urls = if self.urls.is_empty() { certificate_urls(store) } else { self.urls.clone() };
+        for url in &urls {
             match self.request(url, request.clone()).await {
                 Ok(certificate) => {
                     write_private(&self.files.certificate, &certificate)?;

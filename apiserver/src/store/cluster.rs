@@ -26,7 +26,7 @@ use tracing::{info, warn};
 
 use super::isolation::{ISOLATION, Isolation};
 use crate::pki::{CertificateFiles, replica_user};
-use crate::store::replicas::Replicas;
+use crate::store::replicas::{Replica, Replicas};
 
 /// How often a replica that is alone looks for other clusters.
 const OTHERS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,6 +49,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct ReplicaOptions {
     pub replicas: Replicas,
+    /// Those that should be members by now. Empty while that is unknown.
+    pub current: watch::Receiver<Vec<Replica>>,
     /// Certificate for connections between replicas, in both directions.
     pub certificate: CertificateFiles,
     /// Whether this replica creates the cluster, if it has no data.
@@ -65,7 +67,7 @@ impl ReplicaOptions {
         listen: std::net::IpAddr,
         engine: &mut EngineOptions,
     ) {
-        let Self { replicas, certificate: files, creates_cluster, force_new } = self;
+        let Self { replicas, certificate: files, creates_cluster, force_new, .. } = self;
         let own = replicas.own();
         let CertificateFiles { ca, certificate, key } = files;
         // All users of the store have certificates of the same CA.
@@ -91,7 +93,7 @@ impl ReplicaOptions {
         };
         engine.cluster.force_new = force_new;
         if !creates_cluster {
-            let member = |replica: &crate::store::replicas::Replica| InitialMember {
+            let member = |replica: &Replica| InitialMember {
                 name: replica.name.clone(),
                 peer_urls: vec![replica.url.clone()],
             };
@@ -131,6 +133,11 @@ impl StoreMembers {
     /// ID of the member that leads, as far as this one knows.
     pub fn leader(&self) -> Option<u64> {
         self.0.status().leader
+    }
+
+    /// Whether this member has a leader that works, which may be itself.
+    pub fn has_leader(&self) -> bool {
+        self.0.has_leader()
     }
 
     /// The member that a drill has isolated, as far as this one knows.
@@ -241,15 +248,16 @@ pub(super) async fn update_own_url(engine: &Engine, url: &str) {
 ///
 /// They count for the majority. While a list changes, not all replicas have the same one: only those that are silent
 /// for long are removed, and only if all others respond.
-pub(super) async fn remove_former_replicas(engine: &Engine, replicas: &Replicas) {
+pub(super) async fn remove_former_replicas(engine: &Engine, replicas: &watch::Receiver<Vec<Replica>>) {
     let mut silent_since: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         sleep(FORMER_CHECK_INTERVAL).await;
         let is_listed = |member: &ClusterMember| {
-            replicas
-                .all()
-                .iter()
-                .any(|replica| replica.name == member.name || member.peer_urls.contains(&replica.url))
+            let replicas = replicas.borrow();
+            replicas.is_empty()
+                || replicas
+                    .iter()
+                    .any(|replica| replica.name == member.name || member.peer_urls.contains(&replica.url))
         };
         let (listed, former): (Vec<_>, Vec<_>) = engine.members().into_iter().partition(is_listed);
         let is_silent = |member: &&ClusterMember| !engine.has_contact(member.id);

@@ -4,6 +4,7 @@
 //! <data>/cluster.json  name and ID of the cluster
 //!        .lock         locked while an apiserver runs
 //!        id            on Kubernetes: changes when the store continues without the data of other directories
+//!        generation    on Kubernetes: of the store in this directory
 //!        creating      exists until the store of a new cluster has started
 //!        forced        exists after a start with --force-new-cluster, until one without it
 //!        pki/ peers/ store/ backup/
@@ -21,6 +22,8 @@ use crate::pki::private_files::{create_private_dir, read_text, remove_dir, remov
 
 /// File with the ID of the store's data, see `backup/kubernetes/secrets.rs`.
 pub(crate) const ID: &str = "id";
+/// File with the generation of the store, see `placement.rs`.
+pub(super) const GENERATION: &str = "generation";
 /// File that exists while the cluster is being created.
 const CREATING: &str = "creating";
 /// File that exists after this replica has removed the others from the cluster.

@@ -33,6 +33,10 @@ impl Replica {
         format!("{host}:{port}")
     }
 
+    pub(crate) fn port(&self) -> u16 {
+        url_port(&self.url).expect("the URL was parsed")
+    }
+
     /// Whether a store listens for other replicas there.
     pub(crate) async fn accepts_connections(&self) -> bool {
         let (host, port) = (url_host(&self.url).unwrap_or_default(), url_port(&self.url).unwrap_or_default());
@@ -68,6 +72,12 @@ impl Replicas {
         Ok(Some(Self { own, all }))
     }
 
+    /// This replica is the first one only if it is alone.
+    pub(crate) fn after_others(own: Replica, mut others: Vec<Replica>) -> Self {
+        others.push(own);
+        Self { own: others.len() - 1, all: others }
+    }
+
     pub fn all(&self) -> &[Replica] {
         &self.all
     }
@@ -93,7 +103,7 @@ impl Replicas {
 
     /// Where this replica listens for the others, if its clients use `ip`.
     pub(crate) fn listen(&self, ip: IpAddr) -> SocketAddr {
-        SocketAddr::new(ip, url_port(&self.own().url).expect("the URL was parsed"))
+        SocketAddr::new(ip, self.own().port())
     }
 }
 

@@ -121,10 +121,10 @@ Examples:
   # Install Landbridge on the cluster of the current context
   clusterctl install --wait --set cluster.name=paris,cluster.id=1
 
-  # Print the manifests. The command cannot ask the cluster, so it needs the node for the apiserver and its
-  # address, the address of the Kubernetes API, and the range of pod addresses
+  # Print the manifests. The command cannot ask the cluster, so it needs the address of the Kubernetes API,
+  # and the range of pod addresses
   clusterctl install --print --set cluster.name=paris,cluster.id=1 \\
-    --set apiserver.node=node-1,apiserver.address=192.0.2.7,k8sServiceHost=192.0.2.7 \\
+    --set k8sServiceHost=192.0.2.7 \\
     --set ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
 
 /// Change the version or the values of Landbridge on a Kubernetes cluster
@@ -185,9 +185,8 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
     for (_, name) in &others {
         facts.daemon_sets.remove(name);
     }
-    let mut values = Values::new(&[facts.values(), facts.installed_layer(), given])?;
+    let values = Values::new(&[facts.values(), facts.installed_layer(), given])?;
     values.check()?;
-    facts.choose_nodes(&mut values)?;
     if let Some(installed) = &facts.installed {
         values.check_change(installed)?;
     }
@@ -204,7 +203,8 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
     let problems = if mode == Mode::Upgrade { preflight::new_problems } else { preflight::problems };
     refuse(&problems(&facts, &values))?;
 
-    let mut objects = all_objects(&values, namespace, &facts.old_pods)?;
+    let rendered = facts.with_replicas(values.clone());
+    let mut objects = all_objects([&values, &rendered], namespace, &facts.old_pods)?;
     check_kinds(&client, &objects).await?;
     if !settings.dry_run {
         finish_deletion(&client, namespace, deadline).await?;
@@ -217,7 +217,7 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
     }
     let rollout = Rollout { client: &client, namespace, dry_run: settings.dry_run, deadline };
     rollout.apply_policy_crds().await?;
-    rollout.apply(&objects, values.apiserver.replicas, &others).await?;
+    rollout.apply(&objects, rendered.apiserver.replicas, &others).await?;
     rollout.delete_former(&objects, facts.installed.as_ref()).await?;
     if settings.dry_run {
         return print_line("nothing was changed (--dry-run)");
@@ -359,9 +359,15 @@ impl Rollout<'_> {
 }
 
 /// Returns all objects of an installation. The first one is its namespace.
-fn all_objects(values: &Values, namespace: &str, old_pods: &[OldPod]) -> anyhow::Result<Vec<DynamicObject>> {
+///
+/// Later commands continue with the first values. The second ones also have what the cluster decides each time.
+fn all_objects(
+    [kept, values]: [&Values; 2],
+    namespace: &str,
+    old_pods: &[OldPod],
+) -> anyhow::Result<Vec<DynamicObject>> {
     let mut objects = chart::prerequisites(namespace)?;
-    objects.push(values_object(values, namespace, old_pods)?);
+    objects.push(values_object(kept, namespace, old_pods)?);
     objects.extend(chart::objects(values, namespace)?);
     Ok(objects)
 }
@@ -409,7 +415,7 @@ async fn finish_deletion(client: &Client, namespace: &str, deadline: Instant) ->
 /// Prints all objects as YAML documents.
 fn print(values: &Values, namespace: &str) -> anyhow::Result<()> {
     values.check()?;
-    for object in &all_objects(values, namespace, &[])? {
+    for object in &all_objects([values; 2], namespace, &[])? {
         let yaml =
             serde_saphyr::to_string(object).with_context(|| format!("cannot print {}", describe(object)))?;
         print_line(format_args!("---\n{}", yaml.trim_end()))?;

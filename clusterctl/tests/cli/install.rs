@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::{clusterctl, error_line, succeed};
 
-const COMPLETE: &str = "cluster.name=a,cluster.id=1,apiserver.node=a1,apiserver.address=192.0.2.1,\
+const COMPLETE: &str = "cluster.name=a,cluster.id=1,\
                         k8sServiceHost=192.0.2.1,ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
 
 #[test]
@@ -38,15 +38,13 @@ fn print_writes_all_manifests() {
             "DaemonSet",
         ]
     );
-    assert!(manifests.contains("https://192.0.2.1:2479"), "{manifests}");
+    assert!(manifests.contains("replicas: 3"), "{manifests}");
 }
 
 #[test]
 fn errors_name_the_flag_to_set() {
     let error = |args: &[&str]| error_line(clusterctl(&[&["install", "--print"], args].concat()));
     assert!(error(&[]).contains("add --set cluster.name=paris,cluster.id=1"));
-    let incomplete = COMPLETE.replace("apiserver.node=a1,", "");
-    assert!(error(&["--set", &incomplete]).contains("apiserver.node: set the name of a node"));
     assert!(
         error(&["--set", COMPLETE, "--set", "k8sServiceHost="]).contains("k8sServiceHost: set the address")
     );
@@ -61,7 +59,7 @@ fn helm_renders_the_same_objects() {
         return;
     }
     let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart");
-    let others = r#"{"apiserver": {"otherNodes": [{"name": "a2", "address": "192.0.2.2"}, {"name": "a3", "address": "192.0.2.3"}]}}"#;
+    let others = r#"{"apiserver": {"nodeSelector": {"pool": "system"}, "tolerations": [{"key": "system"}]}}"#;
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
     let ipv6 = COMPLETE.replace("192.0.2.1", "fd30::1");
@@ -69,17 +67,13 @@ fn helm_renders_the_same_objects() {
     for (in_file, complete, more) in [
         ("{}", COMPLETE, "image.pullPolicy=Never"),
         ("{}", &ipv6, "image.pullPolicy=Never"),
-        (
-            "{}",
-            COMPLETE,
-            "devices=eth0,routingMode=native,policyAuditMode=true,apiserver.forceNewCluster=true",
-        ),
+        ("{}", COMPLETE, "devices=eth0,routingMode=native,policyAuditMode=true"),
         (
             r#"{"prometheus": {"serviceMonitor": {"labels": {"release": "x"}}}}"#,
             COMPLETE,
             "prometheus.serviceMonitor.enabled=true,prometheus.prometheusRule.enabled=true,dashboards.enabled=true",
         ),
-        (others, COMPLETE, "apiserver.replicas=3,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x"),
+        (others, COMPLETE, "apiserver.replicas=5,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x"),
     ] {
         std::fs::write(path, in_file).unwrap();
         let values = format!("{complete},{more}");

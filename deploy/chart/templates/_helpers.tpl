@@ -12,13 +12,20 @@
 {{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}
 {{- end -}}
 
-{{- /* The URLs of all apiservers at `port`, separated by commas. With `named`, each begins with "<node>=". */ -}}
-{{- define "landbridge.apiserverURLs" -}}
-{{- $address := required "apiserver.address: set the IP address of the node" .apiserver.address }}
-{{- $first := dict "name" .apiserver.node "address" $address }}
-{{- range $index, $node := prepend .apiserver.otherNodes $first }}
-{{- if $index }},{{ end }}
-{{- if $.named }}{{ .name }}={{ end -}}
-https://{{ if contains ":" .address }}[{{ .address }}]{{ else }}{{ .address }}{{ end }}:{{ $.port }}
+{{- /* The number of apiservers. `helm template` sees no nodes, and expects at least three. */ -}}
+{{- define "landbridge.replicas" -}}
+{{- if .Values.apiserver.replicas }}
+{{- .Values.apiserver.replicas }}
+{{- else }}
+{{- $usable := 0 }}
+{{- range (lookup "v1" "Node" "" "").items }}
+{{- $labels := .metadata.labels | default dict }}
+{{- $fits := or (ne $.Values.k8sServiceHost "hostIP") (hasKey $labels "node-role.kubernetes.io/control-plane") }}
+{{- range $name, $value := merge (dict "kubernetes.io/os" "linux") $.Values.apiserver.nodeSelector }}
+{{- $fits = and $fits (eq (index $labels $name | default "") $value) }}
+{{- end }}
+{{- if $fits }}{{ $usable = add1 $usable }}{{ end }}
+{{- end }}
+{{- if has (int $usable) (list 1 2) }}1{{ else }}3{{ end }}
 {{- end }}
 {{- end -}}

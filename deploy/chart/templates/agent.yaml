@@ -67,10 +67,7 @@ spec:
             - {name: LANDBRIDGE_AGENT_CLUSTER_ID, value: {{ .Values.cluster.id | quote }}}
             - {name: LANDBRIDGE_AGENT_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}
             - {name: LANDBRIDGE_AGENT_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - name: LANDBRIDGE_AGENT_KVSTORE_ENDPOINTS
-              value: {{ include "landbridge.apiserverURLs" (dict "apiserver" .Values.apiserver "port" 2479 "named" false) | quote }}
-            - name: LANDBRIDGE_AGENT_CERTIFICATE_URL
-              value: {{ include "landbridge.apiserverURLs" (dict "apiserver" .Values.apiserver "port" 2390 "named" false) | quote }}
+            - {name: LANDBRIDGE_AGENT_APISERVERS_FILE, value: /etc/landbridge/urls}
             - {name: LANDBRIDGE_AGENT_TLS_CA, value: /etc/landbridge/ca.crt}
             - {name: LANDBRIDGE_AGENT_TOKEN, value: /run/secrets/landbridge.io/token}
             {{- if .Values.devices }}
@@ -140,8 +137,10 @@ spec:
         - {name: network-namespaces, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
         # For drills that delay packets, and WireGuard in user space. With the folder, the agent also starts on a node without /dev/net/tun.
         - {name: tun, hostPath: {path: /dev/net, type: DirectoryOrCreate}}
-        # The apiserver creates it when it has started. Until then, this pod waits.
-        - {name: ca, configMap: {name: landbridge-ca-certificate}}
+        # The apiserver creates both when it has started. Until then, this pod waits.
+        - name: ca
+          projected:
+            sources: [{configMap: {name: landbridge-ca-certificate}}, {configMap: {name: landbridge-members}}]
         - name: token
           projected:
             sources: [{serviceAccountToken: {audience: landbridge.io, path: token, expirationSeconds: 3600}}]

@@ -1,6 +1,3 @@
-{{- if ne (int .Values.apiserver.replicas) (len .Values.apiserver.otherNodes | add1 | int) }}
-{{- fail "apiserver.replicas: list one node less than this number in apiserver.otherNodes" }}
-{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -44,8 +41,8 @@ rules:
     verbs: [get]
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies], verbs: [list, watch]}
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies/status], verbs: [patch]}
-  # Ranges of nodes that have none, in an annotation
-  - {apiGroups: [""], resources: [nodes], verbs: [patch]}
+  # The nodes of other replicas; ranges of nodes that have none, in an annotation
+  - {apiGroups: [""], resources: [nodes], verbs: [get, patch]}
   {{- if .Values.loadBalancer.pool }}
   # Addresses of load balancers
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
@@ -73,7 +70,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {app.kubernetes.io/part-of: landbridge}
 rules:
-  # Copies of identities, CA and keys, which outlive the data of the store
+  # The members of the store; copies of identities, CA and keys, which outlive its data
   - {apiGroups: [""], resources: [configmaps], verbs: [get, list, create, patch, delete]}
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
   - {apiGroups: [""], resources: [secrets], resourceNames: [landbridge-ca, landbridge-peer-keys], verbs: [get, patch]}
@@ -94,7 +91,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {app.kubernetes.io/name: landbridge-apiserver, app.kubernetes.io/part-of: landbridge}
 spec:
-  replicas: {{ if .Values.cleanup }}0{{ else }}{{ .Values.apiserver.replicas }}{{ end }}
+  replicas: {{ if .Values.cleanup }}0{{ else }}{{ include "landbridge.replicas" . }}{{ end }}
   # Each replica keeps its data on its node, and a majority has to run.
   strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}
   selector: {matchLabels: {app.kubernetes.io/name: landbridge-apiserver}}
@@ -103,25 +100,36 @@ spec:
       labels:
         app.kubernetes.io/name: landbridge-apiserver
         app.kubernetes.io/part-of: landbridge
-        # It returns to a drained node, which has its data. Cluster API would evict it again and again.
-        cluster.x-k8s.io/drain: skip
+      # On another node, it gets its data from the others.
+      annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: "true"}
     spec:
       serviceAccountName: landbridge-apiserver
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       priorityClassName: system-cluster-critical
       # It starts before pods have a network.
       hostNetwork: true
-      tolerations: [{operator: Exists}]
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.apiserver.nodeSelector | toJson }}
+      # Not that of a cordoned node. Kubernetes moves it away from a node that does not respond for five minutes.
+      tolerations:
+        - {key: node.kubernetes.io/not-ready, operator: Exists}
+        - {key: node.kubernetes.io/network-unavailable, operator: Exists}
+        - {key: node.cloudprovider.kubernetes.io/uninitialized, operator: Exists}
+        - {key: node-role.kubernetes.io/control-plane, operator: Exists}
+        - {key: CriticalAddonsOnly, operator: Exists}
+        {{- range .Values.apiserver.tolerations }}
+        - {{ toJson . }}
+        {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app.kubernetes.io/name: landbridge-apiserver}}
       affinity:
+        {{- if eq .Values.k8sServiceHost "hostIP" }}
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms:
-              - matchFields:
-                  - {key: metadata.name, operator: In, values: [{{ required "apiserver.node: set the name of a node" .Values.apiserver.node | quote }}]}
-              {{- range .Values.apiserver.otherNodes }}
-              - matchFields:
-                  - {key: metadata.name, operator: In, values: [{{ toJson .name }}]}
-              {{- end }}
+            nodeSelectorTerms: [{matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]}]
+        {{- end }}
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
@@ -160,12 +168,8 @@ spec:
             {{- end }}
             # etcd of the control plane uses 2379 and 2380.
             - {name: LANDBRIDGE_APISERVER_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:2479"}
-            - name: LANDBRIDGE_APISERVER_REPLICAS
-              value: {{ include "landbridge.apiserverURLs" (dict "apiserver" .Values.apiserver "port" 2480 "named" true) | quote }}
             - {name: LANDBRIDGE_APISERVER_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            {{- if .Values.apiserver.forceNewCluster }}
-            - {name: LANDBRIDGE_APISERVER_FORCE_NEW_CLUSTER, value: "true"}
-            {{- end }}
+            - {name: LANDBRIDGE_APISERVER_NODE_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             - {name: LANDBRIDGE_APISERVER_CERTIFICATE_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:2390"}
             - {name: LANDBRIDGE_APISERVER_ADMIN_PORT, value: "2392"}
             - {name: LANDBRIDGE_APISERVER_STATUS_ADDRESS, value: "{{ include "landbridge.anyAddress" . }}:9880"}

@@ -1,5 +1,6 @@
 //! The requests of the client.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -329,6 +330,31 @@ impl KvClient {
         let key = PROBE_KEY.as_bytes().to_vec();
         let Header { cluster_id, revision } = self.range("probe", PROBE_KEY, key, options, check).await?;
         Ok(Probe { revision, cluster_id, round_trip: asked.elapsed() })
+    }
+
+    /// The URLs that it tries.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.requests.connections.endpoints()
+    }
+
+    /// Replaces the URLs of this client and of its clones. An open connection stays.
+    ///
+    /// # Errors
+    /// [`OptionsError`] if one is invalid, or there is none. Then nothing changes.
+    pub fn set_endpoints(&self, endpoints: &BTreeSet<String>) -> Result<(), OptionsError> {
+        self.requests.connections.set_endpoints(endpoints)
+    }
+
+    /// Returns the URLs for clients of all members of the store.
+    ///
+    /// # Errors
+    /// [`ClientError`] if the store does not respond in time, or refuses the request.
+    pub async fn member_urls(&self) -> Result<BTreeSet<String>, ClientError> {
+        let send = |connection: Arc<Connection>| async move {
+            let list = connection.cluster.clone().member_list().await?;
+            Ok(list.members().iter().flat_map(etcd_client::Member::client_urls).cloned().collect())
+        };
+        self.requests.call("list members", "", Effect::Reads, send).await
     }
 
     /// Grants a lease, and renews it until the returned keeper is dropped.

@@ -10,18 +10,21 @@
 //! fails. The underlying transport would reconnect by itself, but with the old certificates. So a failure
 //! always drops the connection.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use etcd_client::{Certificate, ConnectOptions, Identity, KvClient, LeaseClient, TlsOptions, WatchClient};
+use etcd_client::{
+    Certificate, ClusterClient, ConnectOptions, Identity, KvClient, LeaseClient, TlsOptions, WatchClient,
+};
 use fastrand::Rng;
 use tonic::transport::Uri;
 
 use crate::backoff::Rotation;
 use crate::call::Call;
 use crate::error::ClientError;
-use crate::options::TlsFiles;
+use crate::options::{OptionsError, TlsFiles, check_endpoints};
 
 /// After this time, the next endpoint is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,14 +39,13 @@ pub(crate) struct Connection {
     pub(crate) kv: KvClient,
     pub(crate) watch: WatchClient,
     pub(crate) lease: LeaseClient,
+    pub(crate) cluster: ClusterClient,
     /// The client certificate, as in its file. Empty without TLS.
     certificate: Vec<u8>,
 }
 
 /// Owns the current connection.
 pub(crate) struct Connections {
-    /// In the order in which they are tried.
-    endpoints: Vec<String>,
     tls: Option<TlsFiles>,
     /// Larger responses are refused before they are read.
     max_message_bytes: usize,
@@ -52,6 +54,8 @@ pub(crate) struct Connections {
 
 /// Never locked across an await point.
 struct State {
+    /// In the order in which they are tried.
+    endpoints: Vec<String>,
     current: Option<Arc<Connection>>,
     opened: u64,
     rotation: Rotation,
@@ -69,12 +73,25 @@ impl Connections {
     ) -> Self {
         rng.shuffle(&mut endpoints);
         let rotation = Rotation::new(endpoints.len());
-        let state = Mutex::new(State { current: None, opened: 0, rotation, last_failure: None, rng });
-        Self { endpoints, tls, max_message_bytes, state }
+        let state =
+            Mutex::new(State { endpoints, current: None, opened: 0, rotation, last_failure: None, rng });
+        Self { tls, max_message_bytes, state }
     }
 
-    pub(crate) fn endpoints(&self) -> &[String] {
-        &self.endpoints
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.lock().endpoints.clone()
+    }
+
+    /// Replaces the endpoints. The current connection stays until it fails.
+    pub(crate) fn set_endpoints(&self, endpoints: &BTreeSet<String>) -> Result<(), OptionsError> {
+        check_endpoints(endpoints.iter(), self.tls.is_some())?;
+        let state = &mut *self.lock();
+        if state.endpoints.iter().collect::<BTreeSet<_>>() != endpoints.iter().collect() {
+            state.endpoints = endpoints.iter().cloned().collect();
+            state.rng.shuffle(&mut state.endpoints);
+            state.rotation = Rotation::new(endpoints.len());
+        }
+        Ok(())
     }
 
     /// A random number generator for another task.
@@ -98,18 +115,17 @@ impl Connections {
                 if let Some(current) = &state.current {
                     return Ok(current.clone());
                 }
-                (state.rotation.selected(), state.rotation.not_before())
+                (state.selected().to_owned(), state.rotation.not_before())
             };
             if let Some(not_before) = not_before.filter(|at| *at > Instant::now()) {
                 tokio::time::sleep_until(not_before.into()).await;
                 continue; // another request may have connected in the meantime
             }
-            let endpoint = self.endpoints[selected].clone();
-            let call = Call { operation, key: key.to_owned(), endpoint };
+            let call = Call { operation, key: key.to_owned(), endpoint: selected.clone() };
             let opened = self.open(&call).await;
             let mut state = self.lock();
             match opened {
-                Ok(_) if state.current.is_some() || state.rotation.selected() != selected => {}
+                Ok(_) if state.current.is_some() || state.selected() != selected => {}
                 Ok(mut connection) => {
                     state.opened += 1;
                     connection.number = state.opened;
@@ -145,13 +161,13 @@ impl Connections {
     pub(crate) fn has_alternative(&self, denied: &Connection) -> bool {
         let is_replaced =
             |files: &TlsFiles| std::fs::read(&files.certificate).is_ok_and(|now| now != denied.certificate);
-        self.endpoints.len() > 1 || self.tls.as_ref().is_some_and(is_replaced)
+        self.lock().endpoints.len() > 1 || self.tls.as_ref().is_some_and(is_replaced)
     }
 
     /// The error for a request that reached its deadline before it had a connection.
     pub(crate) fn deadline_error(&self, operation: &'static str, key: &str, after: Duration) -> ClientError {
         let state = self.lock();
-        let endpoint = self.endpoints[state.rotation.selected()].clone();
+        let endpoint = state.selected().to_owned();
         let call = Call { operation, key: key.to_owned(), endpoint };
         match state.last_failure.clone() {
             Some(last) => ClientError::Unreachable { call, source: Arc::new(last) },
@@ -178,6 +194,7 @@ impl Connections {
             endpoint: call.endpoint.clone(),
             kv: client.kv_client().max_decoding_message_size(self.max_message_bytes),
             watch: client.watch_client().max_decoding_message_size(self.max_message_bytes),
+            cluster: client.cluster_client(),
             lease: client.lease_client(),
             certificate,
         })
@@ -189,6 +206,10 @@ impl Connections {
 }
 
 impl State {
+    fn selected(&self) -> &str {
+        &self.endpoints[self.rotation.selected()]
+    }
+
     fn is_current(&self, connection: &Connection) -> bool {
         self.current.as_ref().is_some_and(|current| current.number == connection.number)
     }

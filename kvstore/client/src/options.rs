@@ -49,11 +49,18 @@ impl ClientOptions {
         if self.request_timeout.is_zero() {
             return Err(OptionsError::ZeroTimeout);
         }
-        if self.endpoints.is_empty() {
-            return Err(OptionsError::NoEndpoint);
-        }
-        self.endpoints.iter().try_for_each(|endpoint| check_endpoint(endpoint, self.tls.is_some()))
+        check_endpoints(self.endpoints.iter(), self.tls.is_some())
     }
+}
+
+pub(crate) fn check_endpoints<'a>(
+    mut all: impl ExactSizeIterator<Item = &'a String>,
+    has_files: bool,
+) -> Result<(), OptionsError> {
+    if all.len() == 0 {
+        return Err(OptionsError::NoEndpoint);
+    }
+    all.try_for_each(|endpoint| check_endpoint(endpoint, has_files))
 }
 
 fn check_endpoint(endpoint: &str, has_files: bool) -> Result<(), OptionsError> {

@@ -107,6 +107,13 @@ const PARTS: &[Part] = &[
     )
     .with_root(),
     part(
+        "kubernetes",
+        Level::Full,
+        &[Need::Setup(Extra::Kubernetes), Need::Setup(Extra::Programs(&HELM)), Need::Image],
+        &["nodes_are_replaced_without_a_command"],
+    )
+    .with_root(),
+    part(
         "hubble",
         Level::Full,
         &[Need::Setup(Extra::Programs(&HUBBLE))],

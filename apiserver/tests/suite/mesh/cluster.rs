@@ -39,6 +39,7 @@ impl Cluster {
         let args = ServeArgs {
             encryption: false,
             public_url: Vec::new(),
+            node_address: None,
             cluster: name.to_owned(),
             cluster_id: id.into(),
             max_clusters: 255,

@@ -89,7 +89,7 @@ mod tests {
     use crate::commands::install::values;
 
     fn rendered(assignments: &str) -> Vec<DynamicObject> {
-        let complete = "cluster.name=a,cluster.id=1,apiserver.node=a1,apiserver.address=192.0.2.1,k8sServiceHost=api,\
+        let complete = "cluster.name=a,cluster.id=1,k8sServiceHost=api,\
                         ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
         let given = values::read(&[], &[complete.to_owned(), assignments.to_owned()]).unwrap();
         objects(&Values::new(&[given]).unwrap(), "landbridge-system").unwrap()
@@ -150,10 +150,10 @@ mod tests {
 
     #[test]
     fn addresses_are_ipv6_in_a_cluster_without_ipv4() {
-        let ipv6 = "apiserver.address=fd30::1,ipam.operator.clusterPoolIPv4PodCIDRList={},\
+        let ipv6 = "ipam.operator.clusterPoolIPv4PodCIDRList={},\
                     ipam.operator.clusterPoolIPv6PodCIDRList={fd10:1::/56}";
         let text = serde_json::to_string(&rendered(ipv6)).unwrap();
-        for expected in ["a1=https://[fd30::1]:2480", "https://[fd30::1]:2390", "[::]:2479", ",[::]:9962"] {
+        for expected in ["[::]:2390", "[::]:2479", ",[::]:9962"] {
             assert!(text.contains(expected), "{expected}: {text}");
         }
         assert!(!text.contains("0.0.0.0"), "{text}");

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -12,8 +12,8 @@ use kube::{Api, Client, ResourceExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::rollout::{is_lost, is_ready, linux_nodes};
-use super::values::{Apiserver, ApiserverNode, Values};
+use super::rollout::linux_nodes;
+use super::values::Values;
 use crate::client::kubernetes::api_error;
 
 /// Ranges of pod addresses that the apiserver has assigned to a node.
@@ -123,29 +123,12 @@ impl Facts {
         })
     }
 
-    /// Returns the values of the existing installation, without those of a node that is gone.
+    /// Returns the values of the existing installation.
     pub(super) fn installed_layer(&self) -> Value {
         let mut installed = self.installed.clone().unwrap_or(json!({}));
-        let Some(values) = installed.as_object_mut() else { return installed };
-        let node = values.get("apiserver").and_then(|apiserver| apiserver["node"].as_str());
-        let is_gone = node.is_some_and(|node| !self.nodes.iter().any(|found| found.name_any() == node));
-        let host = values.get("k8sServiceHost").and_then(Value::as_str);
-        let is_empty = host == Some("");
-        // Any other host, such as a load balancer, does not go with the node.
-        let is_of_node = host == values.get("apiserver").and_then(|apiserver| apiserver["address"].as_str());
-        if is_gone && let Some(apiserver) = values.get_mut("apiserver").and_then(Value::as_object_mut) {
-            apiserver.remove("node");
-            apiserver.remove("address");
-            // Another replica takes its place, because it has the data.
-            let exists =
-                |other: &&Value| self.nodes.iter().any(|found| other["name"] == found.name_any().as_str());
-            let others = apiserver.get("otherNodes").and_then(Value::as_array);
-            if let Some(next) = others.and_then(|others| others.iter().find(exists)).cloned() {
-                apiserver.insert("node".to_owned(), next["name"].clone());
-                apiserver.insert("address".to_owned(), next["address"].clone());
-            }
-        }
-        if (is_gone && is_of_node) || is_empty {
+        if let Some(values) =
+            installed.as_object_mut().filter(|values| values.get("k8sServiceHost") == Some(&json!("")))
+        {
             values.remove("k8sServiceHost");
             values.remove("k8sServicePort");
         }
@@ -158,108 +141,47 @@ impl Facts {
         let mut values = json!({
             "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": v4, "clusterPoolIPv6PodCIDRList": v6}},
         });
-        let control_plane = self.nodes.iter().filter(|node| is_control_plane(node)).count();
-        let node = self.nodes.iter().min_by_key(|node| rank(node));
-        let address = node.and_then(address);
-        if let (Some(node), Some(address)) = (node, address) {
-            let replicas = if control_plane >= 3 { 3 } else { 1 };
-            values["apiserver"] = json!({"node": node.name_any(), "address": address, "replicas": replicas});
-        }
         // The service address of the API server works only after Landbridge has started.
         let (name, port) = &self.server;
-        let on_the_same_node = self.api_servers.iter().find(|(server, _)| Some(server.as_str()) == address);
+        let control_plane: Vec<_> = self.nodes.iter().filter(|node| is_control_plane(node)).collect();
+        let is_api_server = |node: &&Node| {
+            self.api_servers.iter().any(|(server, _)| addresses(node).any(|own| own == server))
+        };
         if MANAGED_DOMAINS.iter().any(|domain| name.ends_with(domain)) {
             values["k8sServiceHost"] = name.clone().into();
             values["k8sServicePort"] = (*port).into();
-        } else if let Some((address, port)) = on_the_same_node.or(self.api_servers.first()) {
-            values["k8sServiceHost"] = address.clone().into();
+        } else if let Some((address, port)) = self.api_servers.first() {
+            // The loss of one API server must not stop all replicas.
+            let is_on_each = control_plane.len() >= 3 && control_plane.iter().all(is_api_server);
+            values["k8sServiceHost"] = if is_on_each { HOST_IP } else { address }.into();
             values["k8sServicePort"] = (*port).into();
+        }
+        values
+    }
+
+    /// Returns the number of nodes that may run an apiserver.
+    pub(super) fn nodes_for_apiservers(&self, values: &Values) -> usize {
+        let is_selected = |node: &&Node| {
+            values.apiserver.node_selector.iter().all(|(name, value)| node.labels().get(name) == Some(value))
+        };
+        self.nodes
+            .iter()
+            .filter(is_selected)
+            .filter(|node| values.k8s_service_host != HOST_IP || is_control_plane(node))
+            .count()
+    }
+
+    /// Returns the values for the chart, which cannot count the nodes itself.
+    pub(super) fn with_replicas(&self, mut values: Values) -> Values {
+        if values.apiserver.replicas == 0 {
+            values.apiserver.replicas = if self.nodes_for_apiservers(&values) >= 3 { 3 } else { 1 };
         }
         values
     }
 }
 
-impl Facts {
-    /// Chooses a node for each replica of the apiserver. Nodes that were chosen before stay if they exist.
-    ///
-    /// # Errors
-    /// If the cluster has too few nodes.
-    pub(super) fn choose_nodes(&self, values: &mut Values) -> anyhow::Result<()> {
-        let Apiserver { node, address: first, replicas, other_nodes, force_new_cluster, .. } =
-            &mut values.apiserver;
-        let others = usize::from(*replicas).saturating_sub(1);
-        let find = |name: &str| self.nodes.iter().find(|found| found.name_any() == name);
-        let is_ready = |name: &str| find(name).is_some_and(is_ready);
-        if *force_new_cluster
-            && !is_ready(node)
-            && let Some(ready) = other_nodes.iter().find(|other| is_ready(&other.name))
-        {
-            (*node, *first) = (ready.name.clone(), ready.address.clone());
-        }
-        // A node may be created again with another address.
-        let refresh = |name: &str, known: &mut String| {
-            let found = find(name)?;
-            if !addresses(found).any(|address| address == known)
-                && let Some(address) = address(found)
-            {
-                address.clone_into(known);
-            }
-            Some(())
-        };
-        let former_address = first.clone();
-        refresh(node, first);
-        other_nodes
-            .retain_mut(|other| other.name != *node && refresh(&other.name, &mut other.address).is_some());
-        other_nodes.truncate(others);
-        let mut candidates: Vec<_> = self.nodes.iter().collect();
-        candidates.sort_by_key(|node| rank(node));
-        for candidate in candidates {
-            let name = candidate.name_any();
-            let is_taken = name == *node || other_nodes.iter().any(|other| other.name == name);
-            if let Some(address) = address(candidate).filter(|_| !is_taken && other_nodes.len() < others) {
-                other_nodes.push(ApiserverNode { name, address: address.to_owned() });
-            }
-        }
-        let found = other_nodes.len() + 1;
-        ensure!(
-            found > others,
-            "apiserver.replicas: {replicas} replicas need as many nodes, and there are {found}"
-        );
-        let Apiserver { address, other_nodes, .. } = &values.apiserver;
-        // The apiserver has moved, probably because its former node is about to be removed.
-        let staying = self.api_servers.iter().filter(|(server, _)| *server != former_address);
-        if values.k8s_service_host == former_address
-            && *address != former_address
-            && let Some((server, port)) = staying.min_by_key(|(server, _)| server != address)
-        {
-            server.clone_into(&mut values.k8s_service_host);
-            values.k8s_service_port = u16::try_from(*port).unwrap_or(values.k8s_service_port);
-        }
-        // The loss of one API server must not stop all replicas.
-        let is_api_server = |address: &String| self.api_servers.iter().any(|(server, _)| server == address);
-        let nodes = || other_nodes.iter().map(|other| &other.address).chain([address]);
-        let have_all = nodes().all(is_api_server);
-        if others > 0 && is_api_server(&values.k8s_service_host) && have_all {
-            HOST_IP.clone_into(&mut values.k8s_service_host);
-        } else if values.k8s_service_host == HOST_IP
-            && !have_all
-            && let Some((server, port)) = self.api_servers.first()
-        {
-            server.clone_into(&mut values.k8s_service_host);
-            values.k8s_service_port = u16::try_from(*port).unwrap_or(values.k8s_service_port);
-        }
-        Ok(())
-    }
-}
-
 /// The value of `k8sServiceHost` for the API server on the same node.
 const HOST_IP: &str = "hostIP";
-
-/// Orders nodes for the apiserver, the best one first. A cordoned node is about to be stopped.
-fn rank(node: &Node) -> (bool, bool, bool) {
-    let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
-    (is_lost(node), is_cordoned, !is_control_plane(node))
-}
 
 fn is_control_plane(node: &Node) -> bool {
     node.labels().contains_key("node-role.kubernetes.io/control-plane")
@@ -308,6 +230,12 @@ fn with_new_names(mut values: Value) -> Value {
     let old = values.as_object_mut().and_then(|values| values.remove("device"));
     if let Some(old) = old {
         values["devices"] = old;
+    }
+    // These versions chose nodes and their number at the first installation.
+    if let Some(apiserver) =
+        values.get_mut("apiserver").and_then(Value::as_object_mut).filter(|old| old.contains_key("node"))
+    {
+        apiserver.retain(|name, value| name == "resources" || name == "replicas" && *value != 1);
     }
     values
 }
@@ -416,102 +344,36 @@ mod tests {
     }
 
     #[test]
-    fn the_apiserver_runs_on_the_control_plane() {
+    fn apiservers_get_an_address_of_the_kubernetes_api_that_works_on_their_nodes() {
         let labels = json!({"node-role.kubernetes.io/control-plane": ""});
+        let address = |number: u8| format!("192.0.2.{number}");
         let mut facts = Facts {
-            nodes: vec![node("a1", "192.0.2.1", &json!({})), node("a2", "192.0.2.2", &labels)],
+            nodes: (1..=3).map(|number| node(&format!("a{number}"), &address(number), &labels)).collect(),
             pod_cidrs: vec!["10.1.0.0/16".to_owned(), "fd10:1::/32".to_owned()],
-            api_servers: vec![("192.0.2.3".to_owned(), 6443), ("192.0.2.2".to_owned(), 6443)],
-            ..Facts::default()
-        };
-        let values = facts.values();
-        assert_eq!(values["apiserver"], json!({"node": "a2", "address": "192.0.2.2", "replicas": 1}));
-        assert_eq!(values["k8sServiceHost"], "192.0.2.2");
-        assert_eq!(values["ipam"]["operator"]["clusterPoolIPv6PodCIDRList"], json!(["fd10:1::/32"]));
-        facts.server = ("rancher.example".to_owned(), 443);
-        assert_eq!(facts.values()["k8sServiceHost"], "192.0.2.2");
-        facts.server = ("ab12.gr7.eu-west-3.eks.amazonaws.com".to_owned(), 443);
-        assert_eq!(facts.values()["k8sServiceHost"], facts.server.0);
-        assert_eq!(facts.values()["k8sServicePort"], 443);
-        facts.nodes[1].spec.get_or_insert_default().unschedulable = Some(true);
-        assert_eq!(facts.values()["apiserver"]["node"], "a1");
-    }
-
-    #[test]
-    fn each_replica_has_a_node_of_its_own() {
-        let control_plane = json!({"node-role.kubernetes.io/control-plane": ""});
-        let address = |number: u8| format!("192.0.2.{number}");
-        let mut facts = Facts {
-            nodes: (1..=4)
-                .map(|number| {
-                    let labels = if number == 1 { json!({}) } else { control_plane.clone() };
-                    node(&format!("a{number}"), &address(number), &labels)
-                })
-                .collect(),
-            api_servers: (2..=4).map(|number| (address(number), 6443)).collect(),
-            ..Facts::default()
-        };
-        let names = |values: &Values| {
-            values.apiserver.other_nodes.iter().map(|node| node.name.clone()).collect::<Vec<_>>()
-        };
-        let mut values = Values::new(&[facts.values()]).unwrap();
-        facts.choose_nodes(&mut values).unwrap();
-        assert_eq!(
-            (values.apiserver.node.as_str(), names(&values)),
-            ("a2", vec!["a3".to_owned(), "a4".to_owned()])
-        );
-        assert_eq!(values.k8s_service_host, "hostIP");
-
-        facts.nodes.remove(2);
-        facts.choose_nodes(&mut values).unwrap();
-        assert_eq!(names(&values), ["a4", "a1"], "a3 is gone");
-        assert_eq!(values.k8s_service_host, "192.0.2.2", "a1 has no API server");
-        facts.nodes[1] = node("a2", "192.0.2.9", &control_plane);
-        facts.choose_nodes(&mut values).unwrap();
-        assert_eq!(values.apiserver.address, "192.0.2.9", "a2 was created again");
-        values.apiserver.replicas = 5;
-        let error = facts.choose_nodes(&mut values).unwrap_err().to_string();
-        assert!(error.contains("5 replicas need as many nodes, and there are 3"), "{error}");
-    }
-
-    #[test]
-    fn the_address_of_the_kubernetes_api_moves_with_the_apiserver() {
-        let address = |number: u8| format!("192.0.2.{number}");
-        let facts = Facts {
-            nodes: (1..=3).map(|number| node(&format!("a{number}"), &address(number), &json!({}))).collect(),
             api_servers: (1..=3).map(|number| (address(number), 6443)).collect(),
+            server: ("rancher.example".to_owned(), 443),
             ..Facts::default()
         };
-        for (host, expected) in [(1, 3), (100, 100)] {
-            let given = json!({"apiserver": {"node": "a3"}, "k8sServiceHost": address(host)});
-            let mut values = Values::new(&[facts.values(), given]).unwrap();
-            facts.choose_nodes(&mut values).unwrap();
-            assert_eq!(values.k8s_service_host, address(expected));
-        }
+        let chosen = |facts: &Facts| {
+            let values = facts.with_replicas(Values::new(&[facts.values()]).unwrap());
+            format!(
+                "{} at {}:{}",
+                values.apiserver.replicas, values.k8s_service_host, values.k8s_service_port
+            )
+        };
+        assert_eq!(facts.values()["ipam"]["operator"]["clusterPoolIPv6PodCIDRList"], json!(["fd10:1::/32"]));
+        assert_eq!(chosen(&facts), "3 at hostIP:6443");
+        facts.nodes[2].labels_mut().clear();
+        assert_eq!(chosen(&facts), "3 at 192.0.2.1:6443");
+        facts.nodes.pop();
+        facts.server = ("ab12.gr7.eu-west-3.eks.amazonaws.com".to_owned(), 443);
+        assert_eq!(chosen(&facts), "1 at ab12.gr7.eu-west-3.eks.amazonaws.com:443");
     }
 
     #[test]
-    fn a_lost_node_of_the_apiserver_is_replaced() {
-        let apiserver = json!({"node": "a1", "address": "192.0.2.1"});
-        let installed = json!({"apiserver": apiserver, "k8sServiceHost": "192.0.2.1", "devices": "eth0"});
-        let mut facts = Facts {
-            nodes: vec![node("a1", "192.0.2.1", &json!({}))],
-            installed: Some(installed.clone()),
-            ..Facts::default()
-        };
-        assert_eq!(facts.installed_layer(), installed);
-        facts.nodes = vec![node("a2", "192.0.2.2", &json!({}))];
-        assert_eq!(facts.installed_layer(), json!({"apiserver": {}, "devices": "eth0"}));
-        facts.installed = Some(json!({"apiserver": apiserver, "k8sServiceHost": "192.0.2.100"}));
-        assert_eq!(facts.installed_layer()["k8sServiceHost"], "192.0.2.100");
-        assert_eq!(with_new_names(json!({"device": "eth0"})), json!({"devices": "eth0"}));
-        // Another replica has the data.
-        let others = json!([{"name": "a3", "address": "192.0.2.3"}, {"name": "a2", "address": "192.0.2.2"}]);
-        facts.installed = Some(
-            json!({"apiserver": {"node": "a1", "address": "192.0.2.1", "replicas": 3, "otherNodes": others}}),
-        );
-        let layer = facts.installed_layer();
-        assert_eq!((&layer["apiserver"]["node"], &layer["apiserver"]["replicas"]), (&json!("a2"), &json!(3)));
+    fn values_of_earlier_versions_are_renamed_or_dropped() {
+        let old = json!({"device": "eth0", "apiserver": {"node": "a1", "otherNodes": [], "replicas": 1}});
+        assert_eq!(with_new_names(old), json!({"devices": "eth0", "apiserver": {}}));
     }
 
     #[test]

@@ -119,9 +119,11 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
     if facts.nodes.is_empty() {
         problems.push("the cluster has no nodes: add one".to_owned());
     }
-    let node = &values.apiserver.node;
-    if !node.is_empty() && !facts.nodes.iter().any(|found| found.name_any() == *node) {
-        problems.push(format!("apiserver.node: the cluster has no node {node:?}, see kubectl get nodes"));
+    let (replicas, nodes) = (values.apiserver.replicas.max(1), facts.nodes_for_apiservers(values));
+    if !facts.nodes.is_empty() && nodes < replicas.into() {
+        problems.push(format!(
+            "{replicas} apiservers need as many nodes, and {nodes} fit: change apiserver.replicas or apiserver.nodeSelector"
+        ));
     }
     for (daemon_set, name, remove) in OTHERS {
         if let Some(namespace) = facts.daemon_sets.get(daemon_set) {
@@ -248,10 +250,12 @@ mod tests {
     fn only_new_problems_prevent_an_upgrade() {
         let (mut facts, mut values) = (facts("5.4.17", "192.0.2.1"), values());
         facts.installed = Some(serde_json::to_value(&values).unwrap());
-        values.apiserver.node = "typo".to_owned();
+        values.apiserver.replicas = 3;
         assert_eq!(
             new_problems(&facts, &values),
-            ["apiserver.node: the cluster has no node \"typo\", see kubectl get nodes"]
+            [
+                "3 apiservers need as many nodes, and 1 fit: change apiserver.replicas or apiserver.nodeSelector"
+            ]
         );
     }
 
@@ -268,11 +272,11 @@ mod tests {
         bad.daemon_sets.insert("kube-flannel-ds".to_owned(), "kube-flannel".to_owned());
         bad.nodes[0].annotations_mut().insert("k3s.io/node-args".to_owned(), r#"["server"]"#.to_owned());
         let mut values = values();
-        values.apiserver.node = "a2".to_owned();
+        values.apiserver.replicas = 5;
         let found = problems(&bad, &values);
         let expected = [
             "upgrade it to 1.30",
-            "no node \"a2\"",
+            "5 apiservers need",
             "kubectl delete namespace kube-flannel",
             "--disable-kube-proxy",
             "10.1.0.7",

@@ -7,13 +7,13 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use gotmpl::{MissingKey, Template, TemplateError};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// `gotmpl` has no methods, so `.Files.Get` becomes a function with this name.
 const GET_FILE: &str = "getFile";
-const FUNCTIONS: [&str; 16] = [
-    "add1", "concat", "contains", "default", "dict", "fail", "include", "int", "join", "merge", "nindent",
-    "prepend", "quote", "required", "toJson", GET_FILE,
+const FUNCTIONS: [&str; 20] = [
+    "add1", "concat", "contains", "default", "dict", "fail", "has", "hasKey", "list", "lookup", "include",
+    "int", "join", "merge", "nindent", "prepend", "quote", "required", "toJson", GET_FILE,
 ];
 
 /// The named templates of a chart, and its other files by path.
@@ -66,6 +66,11 @@ fn call(
             pairs.chunks(2).map(|pair| (text(&pair[0]), pair[1].clone())).collect()
         }
         ("fail", [Text(message)]) => bail!("{message}"),
+        ("has", [value, Array(values)]) => values.contains(value).into(),
+        ("hasKey", [Object(fields), Text(name)]) => fields.contains_key(name).into(),
+        ("list", values) => values.into(),
+        // As with `helm template`. `install` sets the values that depend on the cluster.
+        ("lookup", [_, _, _, _]) => json!({"items": []}),
         ("include", [Text(name), data]) => {
             let parsed = parsed.upgrade();
             let template =
@@ -121,8 +126,6 @@ fn explain(error: TemplateError) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

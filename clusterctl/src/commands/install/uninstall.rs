@@ -72,7 +72,7 @@ impl Uninstall {
             return print_line(format_args!("{} Landbridge is not installed", Mark::Good));
         }
         // An interrupted installation may lack values that the cleanup does not use.
-        let any = json!({"cluster": {"name": "none"}, "apiserver": {"node": "none", "address": "none"}});
+        let any = json!({"cluster": {"name": "none"}});
         let installed = installation.as_ref().map_or(json!({}), |found| found.values.clone());
         let cleanup = json!({"cleanup": true, "k8sServiceHost": "none"});
         let values = Values::new(&[any, installed, given, cleanup])?;
@@ -83,7 +83,7 @@ impl Uninstall {
                 Mark::Warning
             ))?;
         }
-        let mut all = all_objects(&values, namespace, &[])?;
+        let mut all = all_objects([&values; 2], namespace, &[])?;
         let keeps_namespace = owner(&client, namespace).await? == Owner::User;
         if keeps_namespace {
             all.remove(0);
@@ -206,7 +206,9 @@ async fn delete_copies(client: &Client, namespace: &str) -> anyhow::Result<()> {
     let params = DeleteParams::default();
     let copies = ListParams::default().labels("landbridge.io/backup");
     config_maps.delete_collection(&params, &copies).await.map_err(api_error)?;
-    config_maps.delete_opt("landbridge-ca-certificate", &params).await.map_err(api_error)?;
+    for name in ["landbridge-ca-certificate", "landbridge-members"] {
+        config_maps.delete_opt(name, &params).await.map_err(api_error)?;
+    }
     for name in ["landbridge-ca", "landbridge-peer-keys"] {
         secrets.delete_opt(name, &params).await.map_err(api_error)?;
     }

@@ -1,5 +1,6 @@
 //! The values of the Helm chart. `deploy/chart/values.yaml` explains them and has the defaults.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -263,19 +264,11 @@ enum NumberOrPercentage {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Apiserver {
-    pub(super) node: String,
-    pub(super) address: String,
+    #[schemars(extend("enum" = [0, 1, 3, 5]))]
     pub(super) replicas: u8,
-    pub(super) other_nodes: Vec<ApiserverNode>,
-    pub(super) force_new_cluster: bool,
+    pub(super) node_selector: BTreeMap<String, String>,
+    tolerations: Vec<Map<String, Value>>,
     resources: Map<String, Value>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ApiserverNode {
-    pub(super) name: String,
-    pub(super) address: String,
 }
 
 impl Values {
@@ -331,16 +324,8 @@ impl Values {
         for range in &self.load_balancer.pool {
             range.parse::<AddressRange>().context("loadBalancer.pool")?;
         }
-        let Apiserver { address, replicas, other_nodes, force_new_cluster, .. } = &self.apiserver;
-        let addresses = other_nodes.iter().map(|node| &node.address).chain([address]);
-        for address in addresses.filter(|address| !address.is_empty()) {
-            ensure!(address.parse::<IpAddr>().is_ok(), "apiserver.address: {address:?} is not an IP address");
-        }
-        ensure!([1, 3, 5].contains(replicas), "apiserver.replicas: {replicas} is not 1, 3 or 5");
-        ensure!(
-            !force_new_cluster || *replicas == 1,
-            "apiserver.forceNewCluster: continue with one replica first; add --set apiserver.replicas=1"
-        );
+        let replicas = self.apiserver.replicas;
+        ensure!([0, 1, 3, 5].contains(&replicas), "apiserver.replicas: {replicas} is not 1, 3 or 5");
         let host = &self.k8s_service_host;
         let is_host_name = host.chars().all(|char| char.is_ascii_alphanumeric() || "-.".contains(char));
         ensure!(
@@ -373,13 +358,6 @@ impl Values {
                  uninstall Landbridge first"
             );
         }
-        let before = installed.pointer("/apiserver/replicas").and_then(Value::as_u64).unwrap_or(1);
-        let Apiserver { replicas, force_new_cluster, .. } = &self.apiserver;
-        ensure!(
-            u64::from(*replicas) >= before || *force_new_cluster,
-            "apiserver.replicas is {before} and cannot become {replicas} while the store needs a majority: add \
-             --set apiserver.forceNewCluster=true, and set it to false afterwards"
-        );
         Ok(())
     }
 }
@@ -477,7 +455,7 @@ mod tests {
             Values::new(&[given])?.check()
         };
         check("devices=eth0,image.tag=12,cluster.name=123").unwrap();
-        check("apiserver.address=192.0.2.7,k8sServiceHost=api.example.org").unwrap();
+        check("k8sServiceHost=api.example.org").unwrap();
         for (wrong, expected) in [
             ("cluster.nam=b", "unknown field `nam`"),
             ("cluster.name=", "add --set cluster.name"),
@@ -493,9 +471,7 @@ mod tests {
                 "loadBalancer.pool={192.0.2.9-192.0.2.1}",
                 "loadBalancer.pool: invalid range \"192.0.2.9-192.0.2.1\"",
             ),
-            ("apiserver.address=192.0.2.700", "not an IP address"),
             ("apiserver.replicas=2", "is not 1, 3 or 5"),
-            ("apiserver.replicas=3,apiserver.forceNewCluster=true", "--set apiserver.replicas=1"),
             ("k8sServiceHost=https://192.0.2.7:6443", "k8sServicePort"),
             ("cni.confPath=etc/cni", "cni.confPath: \"etc/cni\" is not an absolute path"),
         ] {

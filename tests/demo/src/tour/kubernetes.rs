@@ -162,6 +162,8 @@ impl Tour {
             }},
             // Cluster a reaches the store of b at a node port.
             "clustermesh": {"apiserver": {"service": {"type": if id == 1 { "ClusterIP" } else { "NodePort" }}}},
+            // The upgrade adds two.
+            "apiserver": {"replicas": 1},
             "cni": {"confPath": "/opt/cni/net.d"},
             "cgroup": {"hostRoot": format!("/sys/fs/cgroup{cgroup}")},
         });

@@ -1,0 +1,186 @@
+//! Replicas that the scheduler of Kubernetes places. Each has the name of its node, and keeps its data there.
+//!
+//! ```text
+//! ConfigMap landbridge-members   generation of the store, and its members ◄── the leader, or a replica that founds a store
+//! pods, nodes ───────────────────► Situation ─► Step: run, join, wait, or found a new generation from the copies
+//! ```
+//!
+//! - A member is gone only for a fact: its Node is deleted, its pod has ended on a node that responds, or it has no data.
+//!   A node that does not respond may still have a majority with others.
+//! - Only one replica can replace the `ConfigMap`. So a store is rebuilt once, and members of the former generation stop.
+//! - This module is pure. `kubernetes` reads and writes the objects.
+
+mod kubernetes;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::kubernetes::Placement;
+
+/// The content of the `ConfigMap`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Members {
+    /// Empty for a store from before this record.
+    generation: String,
+    members: BTreeMap<String, Member>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Member {
+    /// For clients.
+    urls: Vec<String>,
+    has_lost_data: bool,
+}
+
+/// A pod of the apiserver.
+#[derive(Clone, Debug, Default)]
+struct Pod {
+    /// For Raft. `None` while it has no address, or is being deleted.
+    url: Option<String>,
+    /// Then its store has a leader, as far as Kubernetes knows.
+    is_ready: bool,
+}
+
+/// What Kubernetes knows.
+#[derive(Clone, Debug, Default)]
+struct Situation {
+    record: Option<Members>,
+    /// By node.
+    pods: BTreeMap<String, Pod>,
+    /// The nodes of members and pods that exist, and whether they respond.
+    nodes: BTreeMap<String, bool>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Step {
+    /// Starts with the data that the node has.
+    Run,
+    /// Starts without data, and gets them from the others.
+    Join,
+    /// Tells the others that this member has no data.
+    ReportLoss,
+    /// Starts a new generation, because these members are gone. None are in a new cluster.
+    Found(BTreeSet<String>),
+    Wait,
+}
+
+impl Situation {
+    /// Pods on deleted nodes stay for a minute.
+    fn pods(&self) -> impl Iterator<Item = (&String, &Pod)> {
+        self.pods.iter().filter(|(node, _)| self.nodes.contains_key(*node))
+    }
+
+    fn has_ready_pod_besides(&self, own: &str) -> bool {
+        self.pods().any(|(node, pod)| node != own && pod.is_ready && self.nodes[node])
+    }
+
+    /// Returns the members that are gone, if the others cannot be a majority.
+    fn lost_majority(&self, own: &str) -> Option<BTreeSet<String>> {
+        let members = &self.record.as_ref()?.members;
+        let is_gone = |node: &String| {
+            self.nodes
+                .get(node)
+                .is_none_or(|responds| *responds && node != own && !self.pods.contains_key(node))
+        };
+        let gone = members.iter().filter(|(node, member)| member.has_lost_data || is_gone(node));
+        let gone: BTreeSet<String> = gone.map(|(node, _)| node.clone()).collect();
+        // The record may be behind.
+        (!gone.is_empty() && gone.len() * 2 >= members.len() && !self.has_ready_pod_besides(own))
+            .then_some(gone)
+    }
+
+    /// Decides how the replica on node `own` starts. `data` is the generation of the store on that node.
+    fn step(&self, own: &str, data: Option<&str>) -> Step {
+        let has_leader = self.has_ready_pod_besides(own);
+        let Some(record) = &self.record else {
+            return match (data, has_leader) {
+                (Some(_), _) => Step::Run,
+                (None, true) => Step::Join,
+                (None, false) => Step::Found(BTreeSet::new()),
+            };
+        };
+        let (member, has_data) = (record.members.get(own), data == Some(&record.generation));
+        match self.lost_majority(own) {
+            // A replica on a deleted node is about to be stopped.
+            Some(gone) if self.nodes.contains_key(own) => Step::Found(gone),
+            None if has_data && (member.is_some() || !has_leader) => Step::Run,
+            None if has_leader => Step::Join,
+            None if member.is_some_and(|member| !member.has_lost_data) => Step::ReportLoss,
+            _ => Step::Wait,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Members on nodes a, b and c. Each letter of `nodes` exists, and responds unless it is a capital; likewise for ready `pods`.
+    fn situation(nodes: &str, pods: &str) -> Situation {
+        let name = |letter: char| letter.to_ascii_lowercase().to_string();
+        let members = "abc".chars().map(|node| (name(node), Member::default())).collect();
+        Situation {
+            record: Some(Members { generation: "1".to_owned(), members }),
+            pods: pods
+                .chars()
+                .map(|node| (name(node), Pod { url: None, is_ready: node.is_lowercase() }))
+                .collect(),
+            nodes: nodes.chars().map(|node| (name(node), node.is_lowercase())).collect(),
+        }
+    }
+
+    fn found(gone: &str) -> Step {
+        Step::Found(gone.chars().map(String::from).collect())
+    }
+
+    #[test]
+    fn a_store_is_rebuilt_only_if_half_of_its_members_are_gone_for_a_fact() {
+        for (nodes, pods, expected) in [
+            ("abcd", "abD", Step::Join),
+            ("aBCd", "AbcD", Step::Wait),
+            ("ABCd", "D", Step::Wait),
+            ("aBd", "ABD", Step::Wait),
+            ("ad", "AbcD", found("bc")),
+            ("d", "D", found("abc")),
+            // Their pods were evicted.
+            ("abcd", "AD", found("bc")),
+            // The leader has replaced them, and not written that yet.
+            ("ade", "aDe", Step::Join),
+            ("a", "AD", Step::Wait),
+        ] {
+            assert_eq!(situation(nodes, pods).step("d", None), expected, "{nodes} {pods}");
+        }
+        assert_eq!(situation("aBC", "ABC").step("a", Some("1")), Step::Run);
+        assert_eq!(situation("a", "a").step("a", Some("1")), found("bc"));
+    }
+
+    #[test]
+    fn data_count_only_for_a_member_of_their_generation() {
+        assert_eq!(situation("abc", "Abc").step("a", Some("1")), Step::Run);
+        assert_eq!(situation("abc", "Abc").step("a", Some("0")), Step::Join);
+        assert_eq!(situation("abcd", "bcD").step("d", Some("1")), Step::Join, "it was removed");
+    }
+
+    #[test]
+    fn members_with_empty_disks_find_out_that_no_majority_has_data() {
+        let mut all_new = situation("abc", "ABC");
+        let mut report = |node: &str| {
+            assert_eq!(all_new.step(node, None), Step::ReportLoss);
+            all_new.record.as_mut().unwrap().members.get_mut(node).unwrap().has_lost_data = true;
+            all_new.step(node, None)
+        };
+        assert_eq!([report("a"), report("b")], [Step::Wait, found("ab")]);
+    }
+
+    #[test]
+    fn an_installation_without_the_record_keeps_its_store() {
+        let step = |pods, data| Situation { record: None, ..situation("abd", pods) }.step("d", data);
+        assert_eq!(
+            [step("D", Some("")), step("abD", None), step("AD", None)],
+            [Step::Run, Step::Join, found("")]
+        );
+    }
+}

@@ -1,0 +1,194 @@
+//! Nodes are replaced below an installation by Helm, and nobody tells Landbridge.
+//!
+//! Node a2 stays, and has only the client. The others come and go.
+
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use landbridge_demo::Load;
+use landbridge_lab::requirement::helm;
+use landbridge_lab::{Kubernetes, Programs, WAIT_TIMEOUT, try_wait_until};
+use serde_json::{Value, json};
+
+const NAMESPACE: &str = "--namespace=landbridge-system";
+const APISERVERS: &str = "--selector=app.kubernetes.io/name=landbridge-apiserver";
+/// Kubernetes needs a minute to delete the pods of a deleted node, and another to update a volume.
+const TIMEOUT: Duration = Duration::from_mins(5);
+const WORKLOAD: &str = r#"
+{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 2, selector: {matchLabels: {app: web}}, template: {
+  metadata: {labels: {app: web}}, spec: {terminationGracePeriodSeconds: 4, containers: [{name: web, image: "landbridge.test/busybox:1",
+    command: [sh, -c, 'echo "{\"pod\": \"$HOSTNAME\", \"cluster\": \"a\"}" >/tmp/index.html; exec httpd -f -p 8080 -h /tmp'],
+    lifecycle: {preStop: {sleep: {seconds: 3}}}, readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 1}}],
+    topologySpreadConstraints: [{topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway,
+      labelSelector: {matchLabels: {app: web}}}]}}}}
+---
+{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: 1, selector: {matchLabels: {app: web}}}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: client}, spec: {nodeName: a2, volumes: [{name: node, hostPath: {path: /}}],
+  containers: [{name: client, image: "landbridge.test/busybox:1", volumeMounts: [{name: node, mountPath: /node, readOnly: true}]}]}}
+"#;
+
+/// Installs the chart as the dependency of another one, with values as for Cilium. Returns its notes.
+fn install(cluster: &Kubernetes, more: &str) -> String {
+    let parent = tempfile::tempdir().unwrap();
+    let chart = json!({"apiVersion": "v2", "name": "platform", "version": "1.0.0"});
+    let cgroup = if Path::new("/sys/fs/cgroup/unified").exists() { "/unified" } else { "" };
+    let values = json!({"global": {"team": "platform"}, "landbridge": {
+        "cluster": {"name": "a", "id": 1},
+        "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": ["10.1.0.0/16"], "clusterPoolIPv6PodCIDRList": ["fd10:1::/32"]}},
+        "k8sServiceHost": "172.30.1.1",
+        "cni": {"confPath": "/opt/cni/net.d"},
+        "cgroup": {"hostRoot": format!("/sys/fs/cgroup{cgroup}")},
+        "proxy": {"enabled": false},
+    }});
+    let mut helm = cluster.control_plane().command("sh").unwrap();
+    let script = format!(
+        "echo '{chart}' >Chart.yaml; echo '{values}' >values.yaml; mkdir charts; cp -rL \"$1\" charts/landbridge
+         \"$0\" install platform . {NAMESPACE} --create-namespace --render-subchart-notes --wait --timeout 5m {more}"
+    );
+    helm.args(["-ec", &script])
+        .arg(self::helm().unwrap())
+        .arg(landbridge_demo::guides::repository().join("deploy/chart"));
+    let output = helm.current_dir(parent.path()).env("KUBECONFIG", cluster.kubeconfig()).output().unwrap();
+    assert!(output.status.success(), "{output:?}\n{}", logs(cluster));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn kubectl(cluster: &Kubernetes, words: &str) -> String {
+    cluster
+        .kubectl(&words.split(' ').collect::<Vec<_>>())
+        .unwrap_or_else(|error| panic!("{error}\n{}", logs(cluster)))
+}
+
+fn logs(cluster: &Kubernetes) -> String {
+    let commands = [
+        &["get", "pods", "-A", "-o", "wide"][..],
+        &["logs", NAMESPACE, APISERVERS, "--prefix", "--tail=30", "--ignore-errors"],
+    ];
+    commands.map(|args| cluster.kubectl(args).unwrap_or_else(|error| error.to_string())).concat()
+}
+
+fn members(cluster: &Kubernetes) -> Value {
+    let text = kubectl(
+        cluster,
+        &format!("get configmap landbridge-members {NAMESPACE} -o jsonpath={{.data.members\\.json}}"),
+    );
+    serde_json::from_str(&text).unwrap()
+}
+
+/// Waits until these nodes have the members of the store, and all pods run. Returns the generation of the store.
+fn wait_for_members(cluster: &Kubernetes, nodes: [&str; 3]) -> Value {
+    let found = try_wait_until(&format!("members on {nodes:?}"), TIMEOUT, || {
+        Some(members(cluster)).filter(|record| record["members"].as_object().unwrap().keys().eq(nodes))
+    });
+    let record = found.unwrap_or_else(|error| panic!("{error}\n{}", logs(cluster)));
+    for workload in ["deployment/landbridge-apiserver", "daemonset/landbridge-agent"] {
+        kubectl(cluster, &format!("rollout status {workload} {NAMESPACE} --timeout=5m"));
+    }
+    println!("members: {nodes:?}, generation {}", record["generation"]);
+    record["generation"].clone()
+}
+
+fn remove(cluster: &mut Kubernetes, node: &str) {
+    cluster.kill_node(node).unwrap();
+    kubectl(cluster, &format!("delete node {node}"));
+}
+
+fn add(cluster: &mut Kubernetes, node: &str) {
+    cluster.apply(&format!("{{apiVersion: v1, kind: Node, metadata: {{name: {node}}}}}")).unwrap();
+    cluster.start_node(node).unwrap();
+}
+
+pub(super) fn all_nodes_are_replaced(cluster: &mut Kubernetes) {
+    cluster
+        .import_images(&Programs::beside_this().unwrap().folder().join("../images/landbridge.tar"))
+        .unwrap();
+    for spare in ["a6", "a7", "a8"] {
+        remove(cluster, spare);
+    }
+    kubectl(cluster, "taint node a2 client:NoSchedule");
+    install(cluster, "");
+    let first = wait_for_members(cluster, ["a3", "a4", "a5"]);
+    cluster.apply(WORKLOAD).unwrap();
+    kubectl(cluster, "rollout status deployment/web --timeout=5m");
+    cluster.wait_for("condition=Ready", &["pod/client"]).unwrap();
+    let web = kubectl(cluster, "get service web -o jsonpath={.spec.clusterIP}:80");
+    let command = format!(
+        "exec client -- chroot /node /opt/landbridge/landbridge-demo load {web} --interval 50ms --timeout 10s"
+    );
+    let command = cluster.kubectl_command(&command.split(' ').collect::<Vec<_>>()).unwrap();
+    let load = Load::new(cluster.control_plane().spawn("load", command).unwrap());
+    let is_served = || {
+        let now = SystemTime::now();
+        load.wait_until("answers", TIMEOUT, |seen| seen.time_to_settle(now, Some("a"), 50)).unwrap();
+    };
+    is_served();
+
+    for (old, new, nodes) in
+        [("a3", "a6", ["a4", "a5", "a6"]), ("a4", "a7", ["a5", "a6", "a7"]), ("a5", "a8", ["a6", "a7", "a8"])]
+    {
+        add(cluster, new);
+        cluster.wait_for("condition=Ready", &["node", new]).unwrap();
+        kubectl(cluster, &format!("drain {old} --ignore-daemonsets --delete-emptydir-data --timeout=5m"));
+        remove(cluster, old);
+        assert_eq!(wait_for_members(cluster, nodes), first);
+    }
+    is_served();
+    let requests = load.requests().unwrap();
+    println!("while all nodes were replaced: {requests}");
+    assert_eq!(requests.failed(), 0);
+
+    // Two of three fail.
+    let identities = || {
+        kubectl(
+            cluster,
+            &format!("get configmaps {NAMESPACE} --selector=landbridge.io/backup -o jsonpath={{..data}}"),
+        )
+    };
+    let before = identities();
+    for node in ["a6", "a7"] {
+        cluster.kill_node(node).unwrap();
+    }
+    let readiness =
+        format!("get pods {NAMESPACE} {APISERVERS} -o jsonpath={{..conditions[?(@.type=='Ready')].status}}");
+    try_wait_until("no apiserver to be ready", WAIT_TIMEOUT, || {
+        !kubectl(cluster, &readiness).contains("True")
+    })
+    .unwrap();
+    // Longer than a replica waits before it rebuilds the store.
+    let end = Instant::now() + Duration::from_secs(30);
+    try_wait_until("the store to wait", WAIT_TIMEOUT, || {
+        assert_eq!(members(cluster)["generation"], first, "the nodes are only unreachable");
+        Instant::now() >= end
+    })
+    .unwrap();
+    kubectl(cluster, "delete node a6 a7");
+    let second = try_wait_until("a rebuild", TIMEOUT, || {
+        Some(members(cluster)["generation"].clone()).filter(|now| *now != first)
+    })
+    .unwrap();
+    // They have the data of the former generation.
+    add(cluster, "a3");
+    add(cluster, "a4");
+    assert_eq!(wait_for_members(cluster, ["a3", "a4", "a8"]), second, "it is rebuilt once");
+    kubectl(cluster, "rollout restart deployment/web");
+    kubectl(cluster, "rollout status deployment/web --timeout=5m");
+    is_served();
+    let after = kubectl(
+        cluster,
+        &format!("get configmaps {NAMESPACE} --selector=landbridge.io/backup -o jsonpath={{..data}}"),
+    );
+    let identities = before.split("\\\",").filter(|record| record.contains("k8s:app=web"));
+    assert!(
+        identities
+            .map(|record| assert!(
+                after.contains(record.trim_end_matches(['}', '"', '\\'])),
+                "{record}: {after}"
+            ))
+            .count()
+            > 0,
+        "{before}"
+    );
+}
