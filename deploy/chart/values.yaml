@@ -1,4 +1,5 @@
 # Settings of Landbridge on a Kubernetes cluster. Names are those of Cilium's chart where they mean the same.
+# Its other common values are accepted, and named as having no effect: see without-effect.txt.
 
 cluster:
   # Name of this cluster, unique among connected clusters. You cannot change it later.
@@ -31,21 +32,26 @@ image:
   repository: localhost/landbridge
   # Default: the version of the chart
   tag: ""
+  # Such as `sha256:…`. It decides instead of the tag
+  digest: ""
   # As in a pod
   pullPolicy: IfNotPresent
 # Secrets for the registry, such as `[{name: registry}]`
 imagePullSecrets: []
 
 # Address or name of the Kubernetes API server. Its service address works only after Landbridge has started. With
-# `hostIP`, each apiserver of Landbridge runs on a node of the control plane, and uses the API server there.
+# `hostIP`, each apiserver of Landbridge runs on a node of the control plane, and uses the API server there. `auto` finds the
+# address of an API server, except with `helm template`.
 k8sServiceHost: ""
 # Its port
 k8sServicePort: 6443
 
-# Landbridge always replaces kube-proxy. The value exists for users of Cilium's chart, and has to be `true`.
+# Landbridge always replaces kube-proxy. The value exists for users of Cilium's chart, and has to be `true`, `strict` or `probe`.
 kubeProxyReplacement: true
 # `tunnel` sends packets to other nodes through VXLAN. `native` needs a network that routes pod addresses.
 routingMode: tunnel
+# Has to be false: Landbridge adds no routes for `native`
+autoDirectNodeRoutes: false
 # Network interfaces to other nodes and to the outside, the same on all nodes, such as `eth0,eth1`. Default: all that have a route
 devices: ""
 # Largest packet that the network between all nodes forwards, in bytes. Default: the smallest MTU of `devices`
@@ -95,6 +101,17 @@ proxy:
 dnsProxy:
   # The answer to a query that no policy allows: nameError (NXDOMAIN) or refused. With refused, musl and c-ares give up early
   dnsRejectResponseCode: nameError
+# Labels of pods that define their identity, as with `--identity-labels`
+labels: ""
+bpf:
+  # Largest sizes of maps by their names, such as `{policy: 524288}`. See `--map-size` of the agent
+  mapSizes: {}
+  # That of `services` and of `backends`; 0 for the default
+  lbMapMax: 0
+  # That of `connections`
+  ctTcpMax: 0
+  # That of `masquerade`
+  natMax: 0
 hubble:
   # Keep recent flows on each node, for `clusterctl observe`, `top` and `ui`, and the metrics `hubble_*`. `why`, `bpf` and drills work
   # without it. Cilium's own Hubble Relay works, too: it connects to the service `hubble-peer`.
@@ -102,6 +119,9 @@ hubble:
   relay:
     # Serve the flows of all nodes to `hubble` and other clients: TCP port 4245 of the apiservers, and the service `hubble-relay`.
     # Clients need certificates. Connected clusters use the port as well, if they may read flows.
+    enabled: false
+  ui:
+    # Run the map beside each apiserver, with the role that only reads. Open it with `kubectl port-forward`: see docs/map.md
     enabled: false
 
 # How to use the metrics: docs/monitoring.md
@@ -139,6 +159,13 @@ cgroup:
 
 # Of the agent, which runs on every node
 resources: {requests: {cpu: 50m, memory: 150Mi}}
+agent:
+  # Replaces `resources` if it is set
+  resources: {}
+# Further variables of the agent, such as `[{name: LANDBRIDGE_AGENT_MASQUERADE_PORTS, value: 20000-29999}]`
+extraEnv: []
+# Labels of the nodes that get an agent
+nodeSelector: {}
 # Nodes with other taints get no agent, and their pods no network. `clusterctl status` reports them as problems
 tolerations: [{operator: Exists}]
 # Of the agent
@@ -154,6 +181,8 @@ apiserver:
   nodeSelector: {}
   # Besides those for control planes, and for nodes without a network
   tolerations: []
+  # Further variables
+  extraEnv: []
   # Of each replica
   resources: {requests: {cpu: 100m, memory: 200Mi}}
 

@@ -31,14 +31,18 @@ const WORKLOAD: &str = r#"
 "#;
 
 /// Installs the chart as the dependency of another one, with values as for Cilium. Returns its notes.
-fn install(cluster: &Kubernetes, more: &str) -> String {
+fn install(cluster: &Kubernetes) -> String {
     let parent = tempfile::tempdir().unwrap();
     let chart = json!({"apiVersion": "v2", "name": "platform", "version": "1.0.0"});
     let cgroup = if Path::new("/sys/fs/cgroup/unified").exists() { "/unified" } else { "" };
     let values = json!({"global": {"team": "platform"}, "landbridge": {
         "cluster": {"name": "a", "id": 1},
         "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": ["10.1.0.0/16"], "clusterPoolIPv6PodCIDRList": ["fd10:1::/32"]}},
-        "k8sServiceHost": "172.30.1.1",
+        "k8sServiceHost": "auto",
+        "kubeProxyReplacement": "strict",
+        "bpf": {"masquerade": false, "lbMapMax": 131_072},
+        "operator": {"replicas": 1},
+        "hubble": {"ui": {"enabled": true}},
         "cni": {"confPath": "/opt/cni/net.d"},
         "cgroup": {"hostRoot": format!("/sys/fs/cgroup{cgroup}")},
         "proxy": {"enabled": false},
@@ -46,7 +50,7 @@ fn install(cluster: &Kubernetes, more: &str) -> String {
     let mut helm = cluster.control_plane().command("sh").unwrap();
     let script = format!(
         "echo '{chart}' >Chart.yaml; echo '{values}' >values.yaml; mkdir charts; cp -rL \"$1\" charts/landbridge
-         \"$0\" install platform . {NAMESPACE} --create-namespace --render-subchart-notes --wait --timeout 5m {more}"
+         \"$0\" install platform . {NAMESPACE} --create-namespace --render-subchart-notes --wait --timeout 5m"
     );
     helm.args(["-ec", &script])
         .arg(self::helm().unwrap())
@@ -91,6 +95,21 @@ fn wait_for_members(cluster: &Kubernetes, nodes: [&str; 3]) -> Value {
     record["generation"].clone()
 }
 
+/// Returns the first event of the map with a status, through the port at which a port-forward arrives.
+fn the_map(cluster: &Kubernetes) -> String {
+    let pod = kubectl(
+        cluster,
+        &format!("get pods {NAMESPACE} {APISERVERS} --field-selector=spec.nodeName=a3 -o name"),
+    );
+    let log = kubectl(cluster, &format!("logs {NAMESPACE} {} --container=map", pod.trim()));
+    let token = log.split_once("#token=").unwrap().1.trim();
+    let script = format!(
+        "curl -sN -m 20 -H 'Authorization: Bearer {token}' http://127.0.0.1:8800/events | grep -m1 nodes"
+    );
+    let output = cluster.node_command("a3", "sh").unwrap().args(["-c", &script]).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
 fn remove(cluster: &mut Kubernetes, node: &str) {
     cluster.kill_node(node).unwrap();
     kubectl(cluster, &format!("delete node {node}"));
@@ -109,8 +128,10 @@ pub(super) fn all_nodes_are_replaced(cluster: &mut Kubernetes) {
         remove(cluster, spare);
     }
     kubectl(cluster, "taint node a2 client:NoSchedule");
-    install(cluster, "");
+    let notes = install(cluster);
+    assert!(notes.contains("no effect in Landbridge: bpf.masquerade, operator\n"), "{notes}");
     let first = wait_for_members(cluster, ["a3", "a4", "a5"]);
+    assert!(the_map(cluster).contains(r#""cluster":"a""#));
     cluster.apply(WORKLOAD).unwrap();
     kubectl(cluster, "rollout status deployment/web --timeout=5m");
     cluster.wait_for("condition=Ready", &["pod/client"]).unwrap();

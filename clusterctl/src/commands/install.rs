@@ -29,7 +29,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::{DeleteParams, DynamicObject};
 use kube::{Api, Client, ResourceExt};
 use landbridge_api::policy_crds::{POLICY_CRDS, lacking_fields};
-use landbridge_output::{Mark, escaped, print_line};
+use landbridge_output::{Mark, eprintln, escaped, print_line};
 use serde_json::{Value, json};
 
 use self::chart::MANAGED_BY;
@@ -84,6 +84,21 @@ struct Settings {
     /// Longest time for the checks and --wait together. If it ends during --wait, Kubernetes continues without clusterctl
     #[arg(long, value_name = "TIME", default_value = "5m")]
     timeout: humantime::Duration,
+}
+
+impl Settings {
+    /// Reads the values, and names those without effect.
+    fn given(&self) -> anyhow::Result<Value> {
+        let (given, without_effect) = values::normalized(values::read(&self.values, &self.set)?);
+        if !without_effect.is_empty() {
+            eprintln!(
+                "{} these values have no effect in Landbridge: {}",
+                Mark::Warning,
+                without_effect.join(", ")
+            );
+        }
+        Ok(given)
+    }
 }
 
 /// Install Landbridge on a Kubernetes cluster
@@ -149,7 +164,7 @@ impl Install {
             return print_line(values::DEFAULTS.trim_end());
         }
         if self.print {
-            let given = values::read(&self.settings.values, &self.settings.set)?;
+            let given = self.settings.given()?;
             return print(&Values::new(&[given])?, &self.target.namespace);
         }
         let mode = if self.remove_others { Mode::Replace } else { Mode::Install };
@@ -172,7 +187,7 @@ enum Mode {
 }
 
 async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Result<()> {
-    let given = values::read(&settings.values, &settings.set)?;
+    let given = settings.given()?;
     let Connection { client, server, .. } = target.connect().await?;
     let (namespace, deadline) = (&target.namespace, Instant::now() + *settings.timeout);
     let mut facts = Facts::gather(&client, server, namespace).await?;

@@ -73,6 +73,16 @@ fn helm_renders_the_same_objects() {
             COMPLETE,
             "prometheus.serviceMonitor.enabled=true,prometheus.prometheusRule.enabled=true,dashboards.enabled=true",
         ),
+        (
+            r#"{"k8sServicePort": "443", "kubeProxyReplacement": "true", "operator": {"replicas": 1}, "nodeinit": {"enabled": true},
+                "bpf": {"masquerade": true, "lbMapMax": 2097152, "mapSizes": {"backends": 4194304}}, "nodeSelector": {"pool": "a"},
+                "agent": {"resources": {"limits": {"memory": "1Gi"}}}, "extraEnv": [{"name": "A", "value": "b"}], "labels": "!team"}"#,
+            COMPLETE,
+            &format!(
+                "hubble.relay.enabled=true,hubble.ui.enabled=true,image.digest=sha256:{}",
+                "0".repeat(64)
+            ),
+        ),
         (others, COMPLETE, "apiserver.replicas=5,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x"),
     ] {
         std::fs::write(path, in_file).unwrap();

@@ -1,5 +1,5 @@
 {{- define "landbridge.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end -}}
 
 {{- /* The labels of an object, with further ones. */ -}}
@@ -27,5 +27,33 @@
 {{- if $fits }}{{ $usable = add1 $usable }}{{ end }}
 {{- end }}
 {{- if has (int $usable) (list 1 2) }}1{{ else }}3{{ end }}
+{{- end }}
+{{- end -}}
+
+{{- /* The host of the Kubernetes API. Empty if `auto` finds none. */ -}}
+{{- define "landbridge.apiHost" -}}
+{{- if eq .Values.k8sServiceHost "auto" }}
+{{- with (lookup "discovery.k8s.io/v1" "EndpointSlice" "default" "kubernetes").endpoints }}{{ index (index . 0).addresses 0 }}{{ end }}
+{{- else }}
+{{- .Values.k8sServiceHost }}
+{{- end }}
+{{- end -}}
+
+{{- define "landbridge.apiPort" -}}
+{{- if eq .Values.k8sServiceHost "auto" }}
+{{- with (lookup "discovery.k8s.io/v1" "EndpointSlice" "default" "kubernetes").ports }}{{ (index . 0).port }}{{ end }}
+{{- else }}
+{{- .Values.k8sServicePort }}
+{{- end }}
+{{- end -}}
+
+{{- /* The value of --map-size. */ -}}
+{{- define "landbridge.mapSizes" -}}
+{{- with .Values.bpf }}
+{{- $separator := "" }}
+{{- $named := dict "services" .lbMapMax "backends" .lbMapMax "connections" .ctTcpMax "masquerade" .natMax }}
+{{- range $name, $size := merge (dict) .mapSizes $named }}
+{{- if $size }}{{ $separator }}{{ $name }}={{ int $size }}{{ $separator = "," }}{{ end }}
+{{- end }}
 {{- end }}
 {{- end -}}

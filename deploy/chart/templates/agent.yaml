@@ -1,3 +1,6 @@
+{{- if .Values.autoDirectNodeRoutes }}
+{{- fail "autoDirectNodeRoutes: Landbridge adds no routes to other nodes; use routingMode=tunnel, or let your network route the pods" }}
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -26,7 +29,7 @@ spec:
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       priorityClassName: {{ toJson .Values.priorityClassName }}
       hostNetwork: true
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.nodeSelector | toJson }}
       tolerations:
         {{- if .Values.cleanup }}
         # A node may have got a taint after its agent started.
@@ -87,15 +90,21 @@ spec:
             - {name: LANDBRIDGE_AGENT_POLICY_AUDIT_MODE, value: {{ .Values.policyAuditMode | quote }}}
             - {name: LANDBRIDGE_AGENT_HOST_POLICY_AUDIT_MODE, value: {{ .Values.hostFirewall.auditMode | quote }}}
             {{- if and .Values.k8sServiceHost (ne .Values.k8sServiceHost "hostIP") }}
-            - {name: LANDBRIDGE_AGENT_HOST_POLICY_EXEMPT, value: "{{ .Values.k8sServiceHost }}:{{ .Values.k8sServicePort }}"}
+            - {name: LANDBRIDGE_AGENT_HOST_POLICY_EXEMPT, value: "{{ include "landbridge.apiHost" . }}:{{ include "landbridge.apiPort" . }}"}
             {{- end }}
             - {name: LANDBRIDGE_AGENT_DNS_DENIAL, value: {{ if eq .Values.dnsProxy.dnsRejectResponseCode "refused" }}refused{{ else }}nxdomain{{ end }}}
             - {name: LANDBRIDGE_AGENT_HUBBLE, value: {{ .Values.hubble.enabled | quote }}}
             - {name: LANDBRIDGE_AGENT_HUBBLE_SOCKET, value: /run/landbridge/hubble.sock}
             - {name: LANDBRIDGE_AGENT_CGROUP, value: /host/cgroup}
             - {name: LANDBRIDGE_AGENT_STATUS_ADDRESS, value: "127.0.0.1:9879,{{ include "landbridge.anyAddress" . }}:9962"}
+            {{- with include "landbridge.mapSizes" . }}
+            - {name: LANDBRIDGE_AGENT_MAP_SIZE, value: {{ quote . }}}
             {{- end }}
-          resources: {{ toJson .Values.resources }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+            {{- end }}
+          resources: {{ .Values.agent.resources | default .Values.resources | toJson }}
           # A new node waits for its range of pod addresses before the port is open.
           startupProbe: {httpGet: {host: 127.0.0.1, port: 9879, path: /healthz}, periodSeconds: 1, failureThreshold: 300}
           readinessProbe: {httpGet: {host: 127.0.0.1, port: 9879, path: /readyz}, periodSeconds: 2}

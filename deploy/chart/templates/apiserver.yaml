@@ -101,7 +101,7 @@ spec:
         app.kubernetes.io/name: landbridge-apiserver
         app.kubernetes.io/part-of: landbridge
       # On another node, it gets its data from the others.
-      annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: "true"}
+      annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: "true", kubectl.kubernetes.io/default-container: apiserver}
     spec:
       serviceAccountName: landbridge-apiserver
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
@@ -148,7 +148,7 @@ spec:
           env:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: LANDBRIDGE_APISERVER_CLUSTER, value: {{ required "cluster.name: set a name" .Values.cluster.name | quote }}}
-            - {name: LANDBRIDGE_APISERVER_CLUSTER_ID, value: {{ .Values.cluster.id | quote }}}
+            - {name: LANDBRIDGE_APISERVER_CLUSTER_ID, value: {{ .Values.cluster.id | default "" | required "cluster.id: set an ID from 1 to 255" | quote }}}
             - {name: LANDBRIDGE_APISERVER_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}
             - name: LANDBRIDGE_APISERVER_POD_CIDR
               {{- with .Values.ipam.operator }}
@@ -180,9 +180,18 @@ spec:
             - {name: KUBERNETES_SERVICE_HOST, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- else }}
             - name: KUBERNETES_SERVICE_HOST
-              value: {{ required "k8sServiceHost: set the address of the Kubernetes API, because there is no kube-proxy" .Values.k8sServiceHost | quote }}
+              value: {{ required "k8sServiceHost: set the address of the Kubernetes API, because there is no kube-proxy" (include "landbridge.apiHost" .) | quote }}
             {{- end }}
-            - {name: KUBERNETES_SERVICE_PORT, value: {{ .Values.k8sServicePort | quote }}}
+            - {name: KUBERNETES_SERVICE_PORT, value: {{ include "landbridge.apiPort" . | quote }}}
+            {{- with .Values.labels }}
+            - {name: LANDBRIDGE_APISERVER_IDENTITY_LABELS, value: {{ quote . }}}
+            {{- end }}
+            {{- if .Values.hubble.ui.enabled }}
+            - {name: LANDBRIDGE_APISERVER_READER_SOCKET, value: /run/reader/reader.sock}
+            {{- end }}
+            {{- range .Values.apiserver.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           resources: {{ toJson .Values.apiserver.resources }}
           readinessProbe: {httpGet: {port: 9880, path: /readyz}, periodSeconds: 2}
           livenessProbe: {httpGet: {port: 9880, path: /healthz}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
@@ -193,7 +202,28 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/landbridge/apiserver}
             - {name: run, mountPath: /run/landbridge}
+        {{- if .Values.hubble.ui.enabled }}
+            - {name: reader, mountPath: /run/reader}
+        # It can only read, and listens at 127.0.0.1. Its log has the link.
+        - name: map
+          image: {{ include "landbridge.image" . | quote }}
+          imagePullPolicy: {{ toJson .Values.image.pullPolicy }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          command: [/usr/bin/clusterctl, ui, "unix:///run/reader/reader.sock", --port=8800, --no-browser]
+          resources: {requests: {cpu: 10m, memory: 32Mi}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: reader, mountPath: /run/reader}
+            # It gets no token of the apiserver.
+            - {name: reader, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, subPath: empty, readOnly: true}
+        {{- end }}
       volumes:
+        {{- if .Values.hubble.ui.enabled }}
+        - {name: reader, emptyDir: {}}
+        {{- end }}
         - {name: data, hostPath: {path: /var/lib/landbridge/apiserver, type: DirectoryOrCreate}}
         # The admin API, for clusterctl on this node
         - {name: run, hostPath: {path: /run/landbridge, type: DirectoryOrCreate}}

@@ -23,7 +23,7 @@ spec:
       priorityClassName: {{ toJson .Values.priorityClassName }}
       # It needs no address, and leaves this network at its start.
       hostNetwork: true
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.nodeSelector | toJson }}
       tolerations:
         - {key: node.kubernetes.io/not-ready, operator: Exists}
         - {key: node.kubernetes.io/unreachable, operator: Exists}

@@ -47,7 +47,10 @@ pub(super) async fn problems(
     // Before the first installation, no node is Ready. Later, one that is not may be unable to start a pod.
     let is_first = facts.installed_image.is_none();
     let nodes = facts.nodes.iter().filter(|node| if is_first { !is_lost(node) } else { is_ready(node) });
-    let nodes = nodes.filter(|node| node.labels().contains_key("kubernetes.io/os") && tolerates(&spec, node));
+    let is_selected = |node: &Node| {
+        spec.node_selector.iter().flatten().all(|(name, value)| node.labels().get(name) == Some(value))
+    };
+    let nodes = nodes.filter(|node| is_selected(node) && tolerates(&spec, node));
     let nodes: Vec<_> = nodes.map(ResourceExt::name_any).collect();
     print_line(format_args!("checking the nodes with the image {}", image.unwrap_or_default()))?;
     let namespace = objects[0].name_any();

@@ -81,9 +81,13 @@ fn call(
         ("join", [Text(separator), Array(values)]) => {
             values.iter().map(text).collect::<Vec<_>>().join(separator).into()
         }
-        ("merge", [Object(first), Object(second)]) => {
-            second.iter().chain(first).map(|(name, value)| (name.clone(), value.clone())).collect()
-        }
+        ("merge", all) if all.iter().all(Value::is_object) => all
+            .iter()
+            .rev()
+            .filter_map(Value::as_object)
+            .flatten()
+            .map(|(name, value)| (name.clone(), value.clone()))
+            .collect(),
         ("nindent", [spaces, Text(lines)]) => {
             let line_break = format!("\n{}", " ".repeat(number(spaces)?.try_into()?));
             format!("\n{lines}").replace('\n', &line_break).into()

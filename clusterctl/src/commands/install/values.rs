@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use landbridge_kvstore_schema::{AddressRange, ClusterName, IpPrefix};
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 /// All values with their defaults, as YAML.
 pub(super) const DEFAULTS: &str = include_str!("../../../../deploy/chart/values.yaml");
+/// Values of Cilium's chart and of earlier versions that are accepted, one in each line.
+const WITHOUT_EFFECT: &str = include_str!("../../../../deploy/chart/without-effect.txt");
 
 /// Values of the Helm chart.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -25,9 +27,11 @@ pub(super) struct Values {
     image: Image,
     image_pull_secrets: Vec<Map<String, Value>>,
     pub(super) k8s_service_host: String,
+    #[schemars(schema_with = "port_schema")]
     pub(super) k8s_service_port: u16,
-    #[schemars(extend("const" = true))]
+    #[schemars(schema_with = "replacement_schema")]
     kube_proxy_replacement: bool,
+    auto_direct_node_routes: bool,
     routing_mode: RoutingMode,
     devices: String,
     #[serde(rename = "MTU")]
@@ -47,17 +51,54 @@ pub(super) struct Values {
     encryption: Encryption,
     proxy: Proxy,
     dns_proxy: DnsProxy,
+    labels: String,
+    bpf: Bpf,
     hubble: Hubble,
     prometheus: Prometheus,
     dashboards: Dashboards,
     cni: Cni,
     cgroup: Cgroup,
     resources: Map<String, Value>,
+    agent: Agent,
+    extra_env: Vec<Map<String, Value>>,
+    node_selector: BTreeMap<String, String>,
     tolerations: Vec<Map<String, Value>>,
     priority_class_name: String,
     max_unavailable: NumberOrPercentage,
     pub(super) apiserver: Apiserver,
     pub(super) cleanup: bool,
+}
+
+/// Spellings of `kubeProxyReplacement: true` in Cilium's versions.
+const REPLACES: [&str; 3] = ["true", "strict", "probe"];
+
+fn replacement_schema(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({"enum": [true, REPLACES[0], REPLACES[1], REPLACES[2]]})
+}
+
+fn port_schema(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({"type": ["integer", "string"], "minimum": 1, "maximum": 65535, "pattern": "^[0-9]{1,5}$"})
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Agent {
+    resources: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Bpf {
+    map_sizes: BTreeMap<String, u32>,
+    lb_map_max: u32,
+    ct_tcp_max: u32,
+    nat_max: u32,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct HubbleUi {
+    enabled: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -106,7 +147,7 @@ enum DnsResponseCode {
 #[serde(deny_unknown_fields)]
 pub(super) struct Cluster {
     pub(super) name: String,
-    #[schemars(range(min = 1, max = 511))]
+    #[schemars(range(max = 511))]
     pub(super) id: u16,
 }
 
@@ -161,6 +202,8 @@ pub(super) struct IpamOperator {
 struct Image {
     repository: String,
     tag: String,
+    #[schemars(pattern(r"^(sha256:[0-9a-f]{64})?$"))]
+    digest: String,
     pull_policy: String,
 }
 
@@ -190,6 +233,7 @@ struct LoadBalancer {
 struct Hubble {
     enabled: bool,
     relay: HubbleRelay,
+    ui: HubbleUi,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -268,6 +312,7 @@ pub(super) struct Apiserver {
     pub(super) replicas: u8,
     pub(super) node_selector: BTreeMap<String, String>,
     tolerations: Vec<Map<String, Value>>,
+    extra_env: Vec<Map<String, Value>>,
     resources: Map<String, Value>,
 }
 
@@ -280,7 +325,7 @@ impl Values {
         let mut values: Value =
             serde_saphyr::from_str(DEFAULTS).context("the chart's values.yaml is invalid")?;
         for layer in layers {
-            merge(&mut values, layer);
+            merge(&mut values, &normalized(layer.clone()).0);
         }
         serde_path_to_error::deserialize(values).context("invalid value for the chart")
     }
@@ -360,6 +405,28 @@ impl Values {
         }
         Ok(())
     }
+}
+
+/// Returns values in the spelling of this chart, and the names of those without effect, which it leaves out.
+pub(super) fn normalized(mut values: Value) -> (Value, Vec<&'static str>) {
+    let mut remove = |path: &str| {
+        let pointer = format!("/{}", path.replace('.', "/"));
+        let (parent, name) = pointer.rsplit_once('/')?;
+        values.pointer_mut(parent)?.as_object_mut()?.remove(name)
+    };
+    let without_effect = WITHOUT_EFFECT.lines().filter(|path| remove(path).is_some()).collect();
+    if let Some(values) = values.as_object_mut() {
+        // The cluster has the address.
+        values.retain(|name, value| name != "global" && (name != "k8sServiceHost" || *value != "auto"));
+        for (name, value) in values {
+            *value = match (name.as_str(), value.as_str()) {
+                ("k8sServicePort", Some(text)) => scalar(text),
+                ("kubeProxyReplacement", Some(text)) => REPLACES.contains(&text).into(),
+                _ => continue,
+            };
+        }
+    }
+    (values, without_effect)
 }
 
 /// Overwrites the fields of `values` with those of `layer`. Lists are replaced.
@@ -448,6 +515,21 @@ mod tests {
     }
 
     #[test]
+    fn values_for_cilium_are_accepted() {
+        let given = json!({
+            "kubeProxyReplacement": "strict", "k8sServicePort": "443", "k8sServiceHost": "auto", "global": {},
+            "bpf": {"masquerade": false, "natMax": 1024}, "operator": {"replicas": 1}, "hubble": {"ui": {"enabled": true}},
+        });
+        assert_eq!(normalized(given.clone()).1, ["bpf.masquerade", "operator"]);
+        let values = Values::new(&[json!({"k8sServiceHost": "found"}), given]).unwrap();
+        assert_eq!(
+            (values.k8s_service_host.as_str(), values.k8s_service_port, values.bpf.nat_max),
+            ("found", 443, 1024)
+        );
+        assert!(values.kube_proxy_replacement && values.enable_ipv4_masquerade);
+    }
+
+    #[test]
     fn wrong_values_are_refused() {
         let check = |assignments: &str| {
             let valid = "cluster.name=a,cluster.id=1,ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
@@ -483,7 +565,16 @@ mod tests {
     #[test]
     fn the_schema_of_the_chart_is_that_of_the_types() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/chart/values.schema.json");
-        let schema = serde_json::to_value(schemars::schema_for!(Values)).unwrap();
+        let generator =
+            schemars::generate::SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
+        let mut schema =
+            serde_json::to_value(generator.into_generator().into_root_schema_for::<Values>()).unwrap();
+        // Helm adds `global` to the values of a dependency.
+        for path in WITHOUT_EFFECT.lines().chain(["global"]) {
+            let field = path.split('.').fold(&mut schema, |parent, name| &mut parent["properties"][name]);
+            assert!(field.is_null(), "{path} has an effect");
+            *field = json!(true);
+        }
         let current = fs::read_to_string(&path).unwrap_or_default();
         let current: Value = serde_json::from_str(&current).unwrap_or_default();
         assert_eq!(current, schema, "write this to {}:\n{schema:#}", path.display());
