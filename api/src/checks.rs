@@ -138,7 +138,8 @@ Raise --map-size of the agent. Connections stay open while the size changes."
     "The node gets no response to its probes, which take the same path as traffic of pods. New connections avoid the other
 node while there are other backends.
 
-Check that UDP port 8472 is open between the nodes in both directions, and that the other node runs."
+Check that the other node runs, and that UDP port 51871 is open between the nodes. Without encryption, they need port 8472 in
+both directions instead."
 
     MTU "M0307" Nodes "large packets arrive"
     "A network between the nodes has a smaller MTU than their interfaces. In tunnels, TCP adapts to it. Other large packets

@@ -87,22 +87,37 @@ impl Scene {
         }
     }
 
-    /// The router sends a datagram in the tunnel of node b1 to the pod of a1. Returns whether it arrives.
-    fn forged_packet_arrives(&self) -> bool {
-        let (pod, source) = (self.pod("a1"), self.pod("b1").address());
-        let receiver = pod.host().inside(|| UdpSocket::bind((pod.address(), 7000))).unwrap().unwrap();
-        receiver.set_nonblocking(true).unwrap();
-        let dropped = || self.mesh.dropped_packets("a", UNENCRYPTED).unwrap();
-        let (before, to) = (dropped(), pod.address());
-        self.shell("wan", &format!(
+    /// The router sends datagrams as node b1 and as its pod: in its tunnel, and beside it.
+    fn assert_drops_forged_packets(&self) {
+        let (pod, node) = (self.pod("a1"), self.host("a1"));
+        let (from, to) = (self.pod("b1").address(), pod.address());
+        let forge = |rule: &str, target: &str| {
+            format!(
+                "nft 'table ip forged {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}'
+                 bash -c 'echo forged >/dev/udp/{target}/7000'; nft delete table ip forged"
+            )
+        };
+        let in_tunnel = format!(
             "ip link add forged type vxlan id 131328 remote 172.30.1.1 dstport 8472; ip link set forged up arp off
-             ip address add {source} dev forged; ip route add {to} dev forged
-             nft 'table ip forged {{ chain out {{ type filter hook output priority 0; udp dport 8472 ip saddr set 172.30.2.1; }}; }}'
-             bash -c 'echo forged >/dev/udp/{to}/7000'; ip link del forged; nft delete table ip forged"
-        ));
-        wait_until("the packet to end", || {
-            receiver.recv(&mut [0]).map(|_| true).ok().or((dropped() > before).then_some(false))
-        })
+             ip address add {from} dev forged; ip route add {to} dev forged; {}; ip link del forged",
+            forge("udp dport 8472 ip saddr set 172.30.2.1", &to.to_string())
+        );
+        let to_pod = format!(
+            "ip route add {to} via 172.30.1.1; {}; ip route del {to}",
+            forge("udp dport 7000 ip saddr set 172.30.2.1", &to.to_string())
+        );
+        let to_node = forge(&format!("udp dport 7000 ip saddr set {from}"), "172.30.1.1");
+        for (script, host) in [(in_tunnel, pod.host()), (to_pod, pod.host()), (to_node, &node)] {
+            let receiver = host.inside(|| UdpSocket::bind("0.0.0.0:7000")).unwrap().unwrap();
+            receiver.set_nonblocking(true).unwrap();
+            let dropped = || self.mesh.dropped_packets("a", UNENCRYPTED).unwrap();
+            let before = dropped();
+            self.shell("wan", &script);
+            wait_until("the packet to be dropped", || {
+                assert!(receiver.recv(&mut [0]).is_err(), "{script}");
+                dropped() > before
+            });
+        }
     }
 
     fn disconnect(&self) {
@@ -125,7 +140,7 @@ fn the_router_between_clusters_sees_no_payload() {
     scene.expect("peers", 0, "ms WireGuard (");
     scene.expect("why a/shop/pod-a2 b/shop/pod-b2:80", 3, "encrypted with WireGuard (");
     scene.expect("observe a --encrypted --last 1", 0, "shop/pod-b2");
-    assert!(!scene.forged_packet_arrives());
+    scene.assert_drops_forged_packets();
     scene.disturb(&traffic);
     scene.disconnect();
     wait_until("the device to be removed", || !scene.shell("a2", "ip link; ip rule").contains("lb_wg"));
@@ -147,7 +162,7 @@ fn the_kernel_and_the_library_work_with_each_other() {
     scene.expect("peers a", 0, if has_module { "WireGuard (kernel)" } else { "WireGuard (user space)" });
     scene.expect("peers b", 0, "WireGuard (user space)");
     scene.rotate_keys(&traffic);
-    assert!(!scene.forged_packet_arrives());
+    scene.assert_drops_forged_packets();
     scene.disturb(&traffic);
     scene.disconnect();
     within.assert_flows();
@@ -203,11 +218,7 @@ fn a_key_waits_for_nodes_that_cannot_learn_it() {
     wait_for_a_new_key();
     scene.signal("b2", "landbridge-agent", Signal::STOP);
     scene.expect("status a", 3, "nodes a1, a2: the next WireGuard key waits for b/b2");
-    scene.clusterctl(
-        "rotate-keys a --timeout 1s",
-        4,
-        "a1, a2 will follow when the agents of b/b2 have learned the keys",
-    );
+    scene.clusterctl("rotate-keys a --timeout 1s", 4, "a1, a2 will follow when b/b2 have learned the keys");
     traffic.assert_flows();
     let failovers = scene.failovers();
     scene.signal("b2", "landbridge-agent", Signal::CONT);
@@ -224,6 +235,29 @@ fn a_key_waits_for_nodes_that_cannot_learn_it() {
     scene.traffic("a2", "b1").assert_flows();
     assert!(!decrypted.has([172, 30, 2, 2]));
     assert!(!wire.assert_has_no_secret());
+}
+
+#[test]
+fn a_switch_looks_at_the_paths_and_agents_of_now() {
+    let Some(scene) = Scene::start("switch", &Settings::default()) else { return };
+    scene.encrypt("");
+    let traffic = scene.traffic("a2", "b2");
+    scene.shell(
+        "wan",
+        "nft 'table inet f { chain f { type filter hook forward priority 0; udp dport 51871 drop; }; }'",
+    );
+    scene.expect("status a", 3, "cannot reach");
+    scene.clusterctl("connect a b --timeout 1s", 1, "allow UDP port 51871");
+    scene.switch_off(&traffic);
+
+    scene.shell("wan", "nft delete table inet f");
+    scene.signal("b2", "landbridge-agent", Signal::KILL);
+    scene.clusterctl(
+        "connect a b --encryption on",
+        1,
+        "node b2 has traffic with cluster a, but its agent does not report",
+    );
+    traffic.assert_flows();
 }
 
 /// Rules for the router. Only public addresses pass between the clusters.

@@ -345,7 +345,7 @@ fn packets_in_the_tunnel_carry_the_identity(mesh: &Mesh) {
 
     let node = mesh.lab.host("b2").unwrap();
     let file = node.data_folder().unwrap().join("tunnel.pcap");
-    let capture = node.capture("eth0", &file).unwrap();
+    let capture = node.capture("lb_wg", &file).unwrap();
     let target = SocketAddr::new(vault.address(), WEB_PORT);
     let requests = mesh.send_requests(client.host(), target, 1).unwrap();
     capture.stop().unwrap();

@@ -11,6 +11,7 @@ use landbridge_kvstore_schema::IpPrefix;
 use crate::host::netlink::{Netlink, NetlinkError};
 use crate::host::node_network::OVERLAY_PORT;
 use crate::host::routes::{self, Route, RouteTable};
+use crate::host::sysctl;
 
 /// The priority of each rule, and its table.
 const INTO_DEVICE: (u32, u32) = (76, 0x4c42);
@@ -50,7 +51,13 @@ impl TunnelRoutes {
         let desired = plan.required().filter(|(_, node)| node.source.is_some()).map(|(_, node)| {
             (IpPrefix::host(node.underlay), Route { interface: Some(device), source: node.source, mtu: None })
         });
-        write(netlink, INTO_DEVICE, &mut self.into_device, &desired.collect()).await
+        let before = self.into_device.len();
+        let written = write(netlink, INTO_DEVICE, &mut self.into_device, &desired.collect()).await;
+        if self.into_device.len() < before {
+            // The kernel may have applied the MTU of WireGuard to the node's own route. That ends by itself after ten minutes.
+            let _ = sysctl::forget_path_mtus();
+        }
+        written
     }
 }
 

@@ -104,6 +104,14 @@ pub(crate) fn prepare_for_proxy(first_port: u16) -> Result<(), SysctlError> {
         .try_for_each(|interface| write(&reverse_path(interface), "0"))
 }
 
+/// Makes the kernel forget the path MTUs that it has learned for IPv4.
+///
+/// # Errors
+/// If the parameter cannot be written.
+pub(crate) fn forget_path_mtus() -> Result<(), SysctlError> {
+    write(&setting("route/flush"), "1")
+}
+
 fn setting6(interface: &str, name: &str) -> PathBuf {
     Path::new("/proc/sys/net/ipv6/conf").join(interface).join(name)
 }

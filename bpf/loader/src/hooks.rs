@@ -55,11 +55,12 @@ pub(crate) const HOST_PROGRAMS: [InterfaceProgram; 2] =
 /// Programs for the WireGuard interface.
 pub(crate) const WIREGUARD_PROGRAMS: [InterfaceProgram; 2] =
     [("from_wireguard", TcAttachType::Ingress), ("stop_loop", TcAttachType::Egress)];
-/// Programs while the traffic with any node has to be encrypted: two for the tunnel interface, and one for the uplinks.
-pub(crate) const GUARD_PROGRAMS: [InterfaceProgram; 3] = [
+/// Programs while the traffic with any node has to be encrypted: two for the tunnel interface, and two for the uplinks.
+pub(crate) const GUARD_PROGRAMS: [InterfaceProgram; 4] = [
     ("require_decrypted", TcAttachType::Ingress),
     WIREGUARD_PROGRAMS[1],
     ("refuse_plain", TcAttachType::Egress),
+    ("require_tunnel", TcAttachType::Ingress),
 ];
 
 /// Programs for the interfaces to other nodes while a drill injects faults. They run before those of the datapath.
@@ -289,7 +290,7 @@ pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -3..=1;
 /// The order of the programs at one hook. A delayed packet has to pass host policies before it is held.
 pub(crate) fn position((name, _): InterfaceProgram) -> i16 {
     match name {
-        "require_decrypted" | "refuse_plain" | "stop_loop" => -3,
+        "require_decrypted" | "require_tunnel" | "refuse_plain" | "stop_loop" => -3,
         "from_host" => -2,
         "fault_in" | "fault_out" => -1,
         "to_host" => 1,

@@ -152,7 +152,9 @@ async fn connect_all(pairs: Vec<(&Side, &Side, Options)>) -> anyhow::Result<()> 
     let failed = tokio::select! {
         failed = &mut running => failed,
         () = signals.next() => {
-            pairs.iter().for_each(|(near, ..)| near.shared.is_interrupted.set(true));
+            for (near, ..) in &pairs {
+                near.shared.is_interrupted.set(true);
+            }
             running.await
         }
     };
@@ -303,8 +305,8 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
             .result(format_args!("clusters {near} and {far} can be connected; nothing was changed"));
     }
 
-    if let Some(target) = options.encryption.filter(|_| is_connected) {
-        encryption::switch([&near, &far], target, options).await?;
+    if is_connected {
+        encryption::switch([&near, &far], options).await?;
     }
     let outcome = tokio::select! {
         outcome = change_both(&mut near, &mut far, options, is_connected) => outcome,

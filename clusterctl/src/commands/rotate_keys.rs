@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use clap::Args;
 use landbridge_api::admin::{GetStatusRequest, NodeStatus, RotateKeysRequest};
-use landbridge_output::{Mark, escaped, print_line};
+use landbridge_output::{Mark, eprintln, escaped, print_line};
 
 use crate::client::admin::Cluster;
 use crate::client::contexts::Contexts;
@@ -16,7 +16,7 @@ use crate::{TimedOut, runtime};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Replace the WireGuard keys of nodes, without an interruption
+/// Replace the WireGuard keys of nodes. No connection breaks
 ///
 /// Each node creates a key, and changes to it when all nodes that it reaches have learned it. A node whose agent is down does so
 /// when that is back. Nodes also replace their keys by themselves, every 30 days by default.
@@ -54,6 +54,12 @@ impl RotateKeys {
             let started =
                 cluster.api.rotate_keys(RotateKeysRequest { nodes: self.node, force: self.force }).await;
             let retired = started.map_err(|status| cluster.error(&status))?.into_inner().retired;
+            if self.force {
+                eprintln!(
+                    "{} nodes whose agent or store is down have no traffic with these until they are back",
+                    Mark::Warning
+                );
+            }
             loop {
                 let status = cluster
                     .api
@@ -82,7 +88,7 @@ impl RotateKeys {
                     let all = done.len() + waiting.len() + down.len();
                     let text =
                         format!("{} of {all} nodes have new keys; {}", done.len(), reasons(&waiting, &down));
-                    return Err(anyhow!(TimedOut).context(escaped(&text)));
+                    return Err(anyhow!(escaped(&text)).context(TimedOut));
                 }
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
@@ -98,7 +104,7 @@ fn reasons(waiting: &[&NodeStatus], down: &[&NodeStatus]) -> String {
     let waits = (!waiting.is_empty()).then(|| match &Vec::from_iter(others)[..] {
         [] => format!("{} will follow: see `clusterctl status`", names(waiting)),
         others => format!(
-            "{} will follow when the agents of {} have learned the keys, or with --force",
+            "{} will follow when {} have learned the keys; check their agents and `clusterctl peers`",
             names(waiting),
             first_few(others)
         ),

@@ -81,7 +81,7 @@ impl Playground {
     /// Runs a command, and compares its output and exit code.
     fn expect(&self, args: &[&str], code: i32, expected: &str) {
         let (actual_code, text) = self.run(args);
-        let text = without_numbers(&text);
+        let text = without_numbers(&text.replace("(kernel)", "(user space)"));
         assert_eq!(text.trim(), expected.trim(), "clusterctl {args:?}");
         assert_eq!(actual_code, code, "clusterctl {args:?}: {text}");
     }
@@ -90,9 +90,10 @@ impl Playground {
     fn expect_soon(&self, args: &[&str], code: i32, expected: &str) {
         wait_until(&format!("clusterctl {args:?} to print {expected}"), || {
             let (actual_code, text) = self.run(args);
-            (actual_code == code && without_numbers(&text).trim() == expected.trim())
-                .then_some(())
-                .ok_or(text)
+            (actual_code == code
+                && without_numbers(&text.replace("(kernel)", "(user space)")).trim() == expected.trim())
+            .then_some(())
+            .ok_or(text)
         });
     }
 
@@ -286,6 +287,7 @@ Verify
   ✓ all nodes have the records of the other cluster: a has 2 nodes, 3 identities, 8 addresses and 2 services of b, \
 b has 2 nodes, 3 identities, 8 addresses and 2 services of a
   ✓ all 8 paths between nodes work: round-trip time N N ms
+  ✓ the traffic is encrypted with WireGuard (user space)
 connected a and b in N s";
 
 const CONNECTED: &str = "
@@ -293,8 +295,8 @@ CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSIO
 a  ok  2/2  4  b  2  N days  0.1.0
 b  ok  2/2  4  a  2  N days  0.1.0
 
-CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS
-a - b  ok  N ms  N %  synced
+CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS  ENCRYPTION
+a - b  ok  N ms  N %  synced  WireGuard (user space)
 
 ✓ no problems found";
 
@@ -322,8 +324,8 @@ CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSIO
 a  ok  2/2  4  b  2  N days  0.1.0
 b  ok  2/2  4  a  2  N days  0.1.0
 
-CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS
-a - b  ok  N ms  N %  synced
+CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS  ENCRYPTION
+a - b  ok  N ms  N %  synced  WireGuard (user space)
 
 DRAINED  NEW CONNECTIONS  OPEN  FROM  BY  UNDO
 cluster b  none  none  all clusters  AUTHOR  clusterctl undrain b
@@ -343,8 +345,8 @@ const WITHOUT_AGENT: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
 a  1 problem  1/2  2  b  2  N days  0.1.0
 
-CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS
-a - b  ok  N ms  N %  synced
+CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS  ENCRYPTION
+a - b  ok  N ms  N %  synced  WireGuard (user space)
 
 ✗ cluster a: node a2: its agent does not report; check that it runs and can reach the store
   clusterctl explain M0302";

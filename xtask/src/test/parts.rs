@@ -144,6 +144,7 @@ const PARTS: &[Part] = &[
         &[
             "encryption::a_cluster_in_a_basement_calls_one_that_can_be_reached",
             "encryption::a_key_waits_for_nodes_that_cannot_learn_it",
+            "encryption::a_switch_looks_at_the_paths_and_agents_of_now",
             "encryption::direct_routing_gets_a_tunnel_for_encrypted_nodes",
             "encryption::nodes_in_two_clouds_meet_at_their_public_addresses",
             "encryption::nodes_without_ipv4_encrypt",

@@ -245,7 +245,10 @@ fn a_connection_is_followed_to_the_tunnel() {
     let texts: Vec<_> = way.steps.iter().map(|step| step.text.as_str()).collect();
     assert_eq!(
         texts,
-        ["no policy restricts egress of shop/web", "tunnel to node b/b1 at 172.30.2.1 for b/shop/db"]
+        [
+            "no policy restricts egress of shop/web",
+            "tunnel to node b/b1 at 172.30.2.1 for b/shop/db, not encrypted"
+        ]
     );
     let tunnel = Arrival::Tunnel { source: address("172.30.1.1"), identity: identity("a", 0) };
     assert_eq!(way.arrival, Some(tunnel));

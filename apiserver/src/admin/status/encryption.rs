@@ -54,7 +54,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
     for (node, NodeReport { encryption, .. }) in &snapshot.reports {
         let waits_for = (!encryption.key_waits_for.is_empty()).then(|| {
             format!(
-                "the next WireGuard key waits for {}, whose agent has to learn it",
+                "the next WireGuard key waits for {}: check the agents there, and that their cluster reads this one",
                 encryption.key_waits_for.join(", ")
             )
         });

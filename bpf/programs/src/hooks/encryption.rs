@@ -19,7 +19,7 @@ use crate::config::overlay_port;
 use crate::packet::frame::{DROP, OrDrop, PASS, finish, mark};
 use crate::packet::tunnel::{TunnelKey, read_tunnel_key};
 use crate::state::metrics::count;
-use crate::state::tables::{encrypted, ipcache_entry};
+use crate::state::tables::{encrypted, endpoint, ipcache_entry};
 
 /// Mark of packets from WireGuard. It stays when the kernel removes the tunnel header.
 const DECRYPTED: u32 = 0x4c42_0005;
@@ -28,7 +28,7 @@ const DECRYPTED: u32 = 0x4c42_0005;
 #[classifier]
 pub fn from_wireguard(ctx: TcContext) -> i32 {
     let mut to = Address::default();
-    let is_for_tunnel = destination_global(ctx.skb.skb, &mut to) != 0
+    let is_for_tunnel = address_global(ctx.skb.skb, DESTINATION, &mut to) != 0
         && ipcache_entry(&to).identity == identity::HOST
         && may_be_tunnel_packet(&|offset| load(ctx.skb.skb, offset), overlay_port());
     if !is_for_tunnel {
@@ -59,13 +59,26 @@ pub fn require_decrypted(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn refuse_plain(ctx: TcContext) -> i32 {
     let mut to = Address::default();
-    if destination_global(ctx.skb.skb, &mut to) == 0 {
+    if address_global(ctx.skb.skb, DESTINATION, &mut to) == 0 {
         return PASS;
     }
     let is_plain = encrypted(&to).is_some_and(|node| {
         node == NodeNumber::NONE || reveals_tunnel(&|offset| load(ctx.skb.skb, offset), overlay_port())
     });
     if is_plain { finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Egress)) } else { PASS }
+}
+
+/// Hook: packets from the underlay, before `from_uplink`. Pods of encrypted nodes send only through the tunnel, and so do these
+/// nodes to pods.
+#[classifier]
+pub fn require_tunnel(ctx: TcContext) -> i32 {
+    let (mut from, mut to) = (Address::default(), Address::default());
+    if address_global(ctx.skb.skb, SOURCE, &mut from) == 0 || address_global(ctx.skb.skb, DESTINATION, &mut to) == 0 {
+        return PASS;
+    }
+    let is_for_pod = || endpoint(&to).is_some() || ipcache_entry(&to).node != NodeNumber::NONE;
+    let is_plain = encrypted(&from).is_some_and(|node| node == NodeNumber::NONE || is_for_pod());
+    if is_plain { finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Ingress)) } else { PASS }
 }
 
 /// Hook: packets into the tunnel or into WireGuard. WireGuard follows a node to any address and port, even to one that leads back.
@@ -78,15 +91,18 @@ pub fn stop_loop(ctx: TcContext) -> i32 {
     DROP
 }
 
-/// Reads the destination of a packet. Returns 0 if it is not IP.
+const SOURCE: u32 = 0;
+const DESTINATION: u32 = 1;
+
+/// Reads the [`SOURCE`] or the [`DESTINATION`] of a packet. Returns 0 if it is not IP.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn destination_global(skb: *mut __sk_buff, result: *mut Address) -> u64 {
+pub extern "C" fn address_global(skb: *mut __sk_buff, which: u32, result: *mut Address) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased. The kernel passes a valid context.
     let (Some(result), kind) = (unsafe { (result.as_mut(), (*skb).protocol) }) else { return 0 };
     let found = match u16::from_be(kind as u16) {
-        0x0800 => load(skb, 16).map(|word: u32| Address::from_ipv4(word.to_ne_bytes())),
-        0x86dd => load(skb, 24).map(Address::from_words),
+        0x0800 => load(skb, 12 + which * 4).map(|word: u32| Address::from_ipv4(word.to_ne_bytes())),
+        0x86dd => load(skb, 8 + which * 16).map(Address::from_words),
         _ => None,
     };
     found.map(|address| *result = address).is_some().into()

@@ -37,10 +37,20 @@ pub(crate) enum Encryption {
     Off,
 }
 
-pub(super) async fn switch(sides: [&Side; 2], target: Encryption, options: Options) -> anyhow::Result<()> {
-    let target = if target == Encryption::On { EncryptionMode::On } else { EncryptionMode::Off };
+pub(super) async fn switch(sides: [&Side; 2], options: Options) -> anyhow::Result<()> {
     let (near, far) = tokio::try_join!(sides[0].status(), sides[1].status())?;
     let before = verify::modes([&near, &far]);
+    let target = match (options.encryption, before) {
+        (Some(Encryption::On), _) | (None, [EncryptionMode::On, EncryptionMode::On]) => EncryptionMode::On,
+        (Some(Encryption::Off), _) | (None, [EncryptionMode::Off, EncryptionMode::Off]) => {
+            EncryptionMode::Off
+        }
+        (None, _) => bail!(
+            "a switch of the encryption between {} and {} is not complete: add --encryption on, or off",
+            sides[0],
+            sides[1]
+        ),
+    };
     if before == [target; 2] {
         return Ok(());
     }
@@ -76,11 +86,24 @@ async fn take_steps(
             anyhow!("cannot switch the encryption {}: {}", target.name(), verify::with_advice(&missing))
         })
     };
+    let statuses = async || tokio::try_join!(sides[0].status(), sides[1].status());
     if target == EncryptionMode::Off {
+        let works = statuses().await.map(|(near, far)| verify::silent_paths([&near, &far]).is_empty())?;
         step(EncryptionMode::Prepared, timeout.min(STEP_TIMEOUT)).await?;
-        let failure = |clusters: [&GetStatusResponse; 2]| verify::silent_paths(clusters).ok_or_else(Vec::new);
-        if let Ok(missing) = wait_for(sides, Instant::now() + PROBE_TIME, failure).await {
-            bail!("cannot switch the encryption off: {}", verify::with_advice(&missing));
+        let pass = |clusters: [&GetStatusResponse; 2]| {
+            Some(verify::silent_paths(clusters)).filter(|silent| !silent.is_empty()).map_or(Ok(()), Err)
+        };
+        // Paths that were down need a moment to come back. Others have to stay.
+        let breaks =
+            |clusters: [&GetStatusResponse; 2]| pass(clusters).err().filter(|_| works).ok_or_else(Vec::new);
+        let has_broken = wait_for(sides, Instant::now() + PROBE_TIME, breaks).await.is_ok();
+        let patience = if has_broken { Duration::ZERO } else { timeout.min(STEP_TIMEOUT) };
+        let silent = wait_for(sides, Instant::now() + patience, pass).await;
+        if let Err(silent) = silent {
+            bail!(
+                "cannot switch the encryption off, after a moment with plain packets: {}",
+                verify::with_advice(&silent)
+            );
         }
         step(target, timeout).await?;
         return progress.success(format_args!("all nodes send plain packets"));
@@ -88,6 +111,8 @@ async fn take_steps(
     // A cluster that encrypts already does not return to plain text.
     if !before.contains(&EncryptionMode::On) {
         step(EncryptionMode::Prepared, timeout).await?;
+        // An agent that had just died still had a report.
+        statuses().await.and_then(|(near, far)| check_ready([&near, &far]))?;
         progress.success(format_args!("all nodes have WireGuard sessions with each other"))?;
     }
     step(target, timeout.min(STEP_TIMEOUT)).await?;

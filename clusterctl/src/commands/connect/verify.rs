@@ -88,12 +88,12 @@ pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<Str
     })
 }
 
-/// Returns the errors of [`verify`] for paths without a response. `None` without any.
-pub(super) fn silent_paths(clusters: [&GetStatusResponse; 2]) -> Option<Vec<String>> {
+/// Returns the errors of [`verify`] for paths without a response.
+pub(super) fn silent_paths(clusters: [&GetStatusResponse; 2]) -> Vec<String> {
     let silent = views(clusters)
         .into_iter()
         .flat_map(|view| reporting(view.status).filter_map(move |node| view.round_trips(node).err()));
-    Some(silent.filter(|text| text.contains(NO_RESPONSE)).collect::<Vec<_>>()).filter(|all| !all.is_empty())
+    silent.filter(|text| text.contains(NO_RESPONSE)).collect()
 }
 
 /// Returns the mode of encryption that each cluster has for the other.
@@ -211,7 +211,13 @@ impl View<'_> {
             Some(omitted) => round_trips.push(omitted.longest_round_trip_micros),
         }
         if !silent.is_empty() {
-            Err(format!("node {name} {NO_RESPONSE} {}", silent.join(", ")))
+            let is_encrypted =
+                node.encrypted_paths.iter().any(|paths| paths.cluster == *other && paths.mode == "on");
+            Err(format!(
+                "node {name} {NO_RESPONSE} {}{}",
+                silent.join(", "),
+                if is_encrypted { IN_WIREGUARD } else { "" }
+            ))
         } else if !unproven.is_empty() {
             Err(format!("{LARGE_PACKETS} between node {name} and {}", unproven.join(", ")))
         } else {
@@ -222,6 +228,7 @@ impl View<'_> {
 
 const NO_RESPONSE: &str = "gets no response from";
 const LARGE_PACKETS: &str = "full-size packets do not pass";
+const IN_WIREGUARD: &str = " through WireGuard";
 const NO_HANDSHAKE: &str = "gets no WireGuard handshake from";
 const NOT_FOLLOWED: &str = "does not have the encryption";
 const OTHER_MODES: &str = "the clusters disagree about encryption";
@@ -240,12 +247,14 @@ fn advice(missing: &[String]) -> &'static str {
     if has(OTHER_MODES) {
         "choose one with --encryption"
     } else if has(NO_HANDSHAKE) {
-        "allow UDP to these addresses and ports, at least in one direction. A node behind NAT needs an ExternalIP, or a forwarded \
+        "allow UDP to these addresses and ports, and the replies. A node behind NAT needs an ExternalIP, or a forwarded \
          port in its annotation landbridge.io/public-address"
+    } else if has(IN_WIREGUARD) {
+        "allow UDP port 51871 between the nodes of both clusters, and see `clusterctl status`"
     } else if has(NOT_FOLLOWED) {
         "check that its agent runs, and has the version of the apiserver"
     } else if has(NO_RESPONSE) {
-        "without encryption, allow the tunnel between all nodes of both clusters (UDP port 8472 by default), or the pod CIDRs with \
+        "allow the tunnel between all nodes of both clusters (UDP port 8472 by default), or the pod CIDRs with \
          direct routing; across NAT, only --encryption on works"
     } else if has(LARGE_PACKETS) {
         "set --mtu of all agents (chart value `MTU`) to the size that the network between the clusters carries"
