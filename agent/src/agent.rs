@@ -40,7 +40,7 @@ use crate::health::{HealthProber, Targets};
 use crate::host::firewall::log_dropping_chains;
 use crate::host::local_ports::warn_about_conflicts;
 use crate::host::netlink::{Netlink, Notifications};
-use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, OVERLAY_PORT, Uplinks};
+use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, Routing, Uplinks};
 use crate::host::pod_cidr::PodCidr;
 use crate::preflight;
 use crate::server::GrpcServer;
@@ -174,7 +174,9 @@ impl Agent {
             never = apiservers::follow(config.apiservers_file.as_deref(), &client) => never,
         };
 
-        let network = NodeNetwork::set_up(&netlink, &uplinks, cidr, config.routing, config.mtu).await?;
+        let network =
+            NodeNetwork::set_up(&netlink, &uplinks, cidr, (config.routing, config.ports.tunnel), config.mtu)
+                .await?;
         info!(%uplinks, pod_mtu = network.pod_mtu, "node network set up");
         let mut datapath =
             block_in_place(|| Datapath::open_growing(&datapath_options(&config, &uplinks, cidr, network)))?;
@@ -222,6 +224,7 @@ impl Agent {
             (&config.state_dir, *config.encryption.key_lifetime),
             DeviceSettings {
                 mode: config.encryption.wireguard,
+                tunnel_port: config.ports.tunnel,
                 folder: config.socket.with_file_name("wireguard"),
                 mtu: wireguard_mtu(network.link_mtu()),
                 has_ipv6: cidr.has_ipv6() || uplinks.iter().any(|uplink| uplink.addresses[1].is_some()),
@@ -241,6 +244,7 @@ impl Agent {
             uplinks,
             policy_audit_mode: config.policy_audit_mode,
             host_policies: config.host_settings(),
+            ports: config.ports,
             localhost_node_ports: config.services.localhost_node_ports,
             store: store_addresses(&config.store.endpoints),
         };
@@ -267,7 +271,7 @@ impl Agent {
         let reconciler = Box::pin(Reconciler::start(node, inputs, outputs)).await?;
         info!(node = %config.node, pod_cidr = %cidr.first(), "datapath ready");
 
-        let resolver = FlowResolver::new(view.clone(), cidr.router());
+        let resolver = FlowResolver::new(view.clone(), cidr.router(), config.ports.node_ports);
         let (recorder, server) =
             grpc_server(&config, &view, faults.clone(), cidr, &connected, &mut registry).await?;
         let (monitor, flows, audited) =
@@ -283,6 +287,7 @@ impl Agent {
             health,
             faults,
             subnets,
+            tunnel_port: (config.routing == Routing::Overlay).then_some(config.ports.tunnel),
             drained_connections,
             encryption,
             audited,
@@ -450,8 +455,8 @@ fn store_addresses(endpoints: &[String]) -> BTreeSet<SocketAddr> {
 
 /// Logs what the agent found on the node.
 fn log_environment(datapath: &Datapath, config: &Config) {
-    warn_about_conflicts(&config.masquerade_ports);
-    log_dropping_chains(config.masquerade);
+    warn_about_conflicts(&config.masquerade_ports, &config.ports.node_ports.ports());
+    log_dropping_chains(config.masquerade, config.ports.tunnel);
     let Kernel { release, missing } = datapath.kernel();
     if datapath.kernel().is_older_than_tested() {
         warn!(kernel = release, "this kernel accepts the programs, but is older than all tested ones");
@@ -540,7 +545,8 @@ fn datapath_options(
             health6: v6(cidr.health()),
             uplinks: settings,
             overlay_mtu: network.overlay_mtu4,
-            overlay_port: OVERLAY_PORT.into(),
+            overlay_port: config.ports.tunnel.into(),
+            node_ports: config.ports.node_ports.ports().into_inner().into(),
             cluster: config.cluster_id.get().into(),
             cluster_shift: config.cluster_id.max_clusters().local_bits(),
             masquerade_ports: [*config.masquerade_ports.start(), *config.masquerade_ports.end()],

@@ -1,20 +1,19 @@
 //! Command-line flags of the agent, and the settings that follow from them.
 
 use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::ensure;
 use clap::Parser;
-use landbridge_agent_mesh::HostSettings;
+use landbridge_agent_mesh::{HostSettings, PortSettings};
 use landbridge_bpf_loader::maps::{Exemption, NodeConfig};
 use landbridge_bpf_loader::{Attachment, MapSizes};
 use landbridge_daemon::LogArgs;
 use landbridge_kvstore_client::{ClientOptions, TlsFiles};
-use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, InvalidClusterId, MaxClusters, NODE_PORTS, ObjectName,
-};
+use landbridge_kvstore_schema::{ClusterId, ClusterName, MaxClusters, NodePortRange, ObjectName};
 use landbridge_proxy::control::{DnsDenial, Folder};
 
 use crate::cni::installation::CniDirs;
@@ -168,6 +167,24 @@ pub struct Args {
         help_heading = "Network"
     )]
     routing: Routing,
+    /// UDP port of tunnels, the same on all nodes of all connected clusters
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_TUNNEL_PORT",
+        value_name = "PORT",
+        default_value = "8472",
+        help_heading = "Network"
+    )]
+    tunnel_port: NonZeroU16,
+    /// The node ports of the cluster, as --service-node-port-range of kube-apiserver
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_NODE_PORT_RANGE",
+        value_name = "FIRST-LAST",
+        default_value_t,
+        help_heading = "Network"
+    )]
+    node_port_range: NodePortRange,
     /// Masquerade pod traffic to addresses outside of all connected clusters
     #[arg(
         long,
@@ -180,7 +197,7 @@ pub struct Args {
     masquerade: bool,
     /// Source ports for masqueraded traffic
     ///
-    /// The range must not overlap the `NodePort` range (30000-32767). Reserve the ports in the kernel parameter
+    /// The range must not overlap --node-port-range. Reserve the ports in the kernel parameter
     /// `net.ipv4.ip_local_reserved_ports`, or sockets of the node may get them and receive no replies. If this can
     /// happen, the agent logs the command for it.
     #[arg(
@@ -517,6 +534,7 @@ pub struct Config {
     /// How programs attach to interfaces. `None` for the best way that the kernel supports.
     pub attachment: Option<Attachment>,
     pub routing: Routing,
+    pub ports: PortSettings,
     pub masquerade: bool,
     pub services: ServiceArgs,
     pub masquerade_ports: RangeInclusive<u16>,
@@ -571,9 +589,17 @@ impl Config {
 }
 
 impl TryFrom<Args> for Config {
-    type Error = InvalidClusterId;
+    type Error = anyhow::Error;
 
     fn try_from(args: Args) -> Result<Self, Self::Error> {
+        let (masquerade, node_ports) = (&args.masquerade_ports, args.node_port_range.ports());
+        ensure!(
+            masquerade.end() < node_ports.start() || node_ports.end() < masquerade.start(),
+            "--masquerade-ports: {}-{} overlaps the NodePort range {}; use other ports",
+            masquerade.start(),
+            masquerade.end(),
+            args.node_port_range
+        );
         let issued = args.token.map(|token| (args.certificate_url, token));
         let (certificate, key) = if issued.is_some() {
             let file = |name| Some(args.places.state_dir.join(name));
@@ -616,6 +642,7 @@ impl TryFrom<Args> for Config {
                 TcMode::Clsact => Some(Attachment::Clsact),
             },
             routing: args.routing,
+            ports: PortSettings { tunnel: args.tunnel_port.get(), node_ports: args.node_port_range },
             masquerade: args.masquerade,
             services: args.services,
             masquerade_ports: args.masquerade_ports,
@@ -640,15 +667,7 @@ fn map_size(text: &str) -> Result<(String, u32), String> {
 fn masquerade_ports(text: &str) -> Result<RangeInclusive<u16>, String> {
     let range = text.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
     let range = range.filter(|range| !range.is_empty() && *range.start() > 0);
-    let range = range.ok_or("invalid port range, use FIRST-LAST such as 10000-29999")?;
-    if range.start() <= NODE_PORTS.end() && NODE_PORTS.start() <= range.end() {
-        return Err(format!(
-            "the range overlaps the NodePort range {}-{}",
-            NODE_PORTS.start(),
-            NODE_PORTS.end()
-        ));
-    }
-    Ok(range)
+    range.ok_or_else(|| "invalid port range, use FIRST-LAST such as 10000-29999".to_owned())
 }
 
 fn max_clusters(text: &str) -> Result<MaxClusters, String> {
@@ -717,6 +736,8 @@ mod tests {
             (["--masquerade-ports", "0-1000"], "use FIRST-LAST"),
             (["--masquerade-ports", "20000-30000"], "overlaps the NodePort range 30000-32767"),
             (["--masquerade-ports", "1024-65535"], "overlaps the NodePort range 30000-32767"),
+            (["--node-port-range", "20000,40000"], "overlaps the NodePort range 20000-40000"),
+            (["--node-port-range", "0-9"], "use FIRST-LAST"),
             (["--map-size", "policy"], "use MAP=SIZE"),
             (["--map-size", "policy=many"], "\"many\" is not a number"),
             (["--map-size", "polices=5"], "ipcache, cidrs, endpoints, policy"),
@@ -724,7 +745,9 @@ mod tests {
         ] {
             let flags = REQUIRED.iter().filter(|flag| **flag != "--node" && **flag != "a1");
             let node = if more[0] == "--node" { vec![] } else { vec!["--node", "a1"] };
-            let error = Args::try_parse_from(flags.copied().chain(node).chain(more)).unwrap_err().to_string();
+            let args =
+                Args::try_parse_from(flags.copied().chain(node).chain(more)).map_err(anyhow::Error::from);
+            let error = args.and_then(Config::try_from).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

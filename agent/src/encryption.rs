@@ -99,9 +99,9 @@ impl Encryptor {
             notifications: Notifications::of_links_and_rules()?,
             peers: Peers::new(keys.endpoints().clone()),
             keys,
+            routes: TunnelRoutes::new(settings.tunnel_port),
             opener: DeviceOpener::new(settings),
             device: None,
-            routes: TunnelRoutes::default(),
             checks: KeyChecks::default(),
             rotation: None,
             attentive_until: now,
@@ -277,7 +277,8 @@ impl Encryptor {
 
     async fn remove_device(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
         if !self.is_clean {
-            (self.device, self.routes, self.checks) = Default::default();
+            (self.device, self.checks) = Default::default();
+            self.routes.forget();
             self.peers.step(Instant::now(), (&self.this, self.keys.public()), plan, &[]);
             clean_up(&self.netlink).await?;
             self.is_clean = true;

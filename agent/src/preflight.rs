@@ -15,7 +15,7 @@ use tracing::warn;
 use crate::cni::installation::CniDirs;
 use crate::config::Config;
 use crate::host::netlink::Netlink;
-use crate::host::node_network::{OVERLAY_INTERFACE, OVERLAY_PORT, UplinkError, Uplinks};
+use crate::host::node_network::{OVERLAY_INTERFACE, UplinkError, Uplinks};
 
 /// Type of a cgroup v2 filesystem in statfs(2).
 const CGROUP2_MAGIC: i64 = 0x6367_7270;
@@ -36,7 +36,7 @@ enum Missing {
     CgroupV2(PathBuf),
     BpfFilesystem(PathBuf),
     Uplink(UplinkError),
-    OverlayPort,
+    OverlayPort(u16),
     /// The name of another CNI configuration that sorts first.
     FirstConfiguration(String),
 }
@@ -62,10 +62,10 @@ impl fmt::Display for Missing {
                 path.display()
             ),
             Self::Uplink(error) => error.fmt(f),
-            Self::OverlayPort => write!(
+            Self::OverlayPort(port) => write!(
                 f,
-                "another interface or program uses UDP port {OVERLAY_PORT}, which {OVERLAY_INTERFACE} needs: remove it, for \
-                 example `ip link delete flannel.1` or `cilium_vxlan`"
+                "another interface or program uses UDP port {port}, which {OVERLAY_INTERFACE} needs: set another tunnelPort \
+                 (--tunnel-port), or remove it, for example `ip link delete flannel.1` or `cilium_vxlan`"
             ),
             Self::FirstConfiguration(name) => write!(
                 f,
@@ -120,8 +120,10 @@ pub(crate) async fn check(
     if config.bpf_dir.ancestors().find_map(filesystem_type) != Some(BPF_FS_MAGIC) {
         missing.push(Missing::BpfFilesystem(config.bpf_dir.clone()));
     }
-    if netlink.interface(OVERLAY_INTERFACE).await.is_ok_and(|own| own.is_none()) && is_taken(OVERLAY_PORT) {
-        missing.push(Missing::OverlayPort);
+    if netlink.interface(OVERLAY_INTERFACE).await.is_ok_and(|own| own.is_none())
+        && is_taken(config.ports.tunnel)
+    {
+        missing.push(Missing::OverlayPort(config.ports.tunnel));
     }
     missing.extend(config.cni_dirs.as_ref().and_then(CniDirs::obstacle).map(Missing::FirstConfiguration));
     match Uplinks::find(netlink, &config.uplinks).await {
@@ -162,7 +164,7 @@ fn check_kernel(config: &Config, purpose: Purpose) -> Result<(), DatapathError> 
         router6: v6,
         uplinks: Uplink { masquerade: v4, masquerade6: v6, interface: 1 }.alone(),
         overlay_mtu: 1450,
-        overlay_port: OVERLAY_PORT.into(),
+        overlay_port: config.ports.tunnel.into(),
         flags: config.datapath_flags(),
         ..NodeConfig::default()
     };

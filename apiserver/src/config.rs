@@ -9,7 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use landbridge_kvstore_schema::{
-    AddressRange, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters, Origin,
+    AddressRange, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters, NodePortRange,
+    Origin,
 };
 
 use crate::identities::LabelFilter;
@@ -117,6 +118,15 @@ pub struct ServeArgs {
         help_heading = "Network"
     )]
     pub service_cidr: Vec<IpPrefix>,
+    /// Node ports for the services of --manifests, as --node-port-range of the agents
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_NODE_PORT_RANGE",
+        value_name = "FIRST-LAST",
+        default_value_t,
+        help_heading = "Network"
+    )]
+    pub node_port_range: NodePortRange,
     /// Whether services get the addresses in their externalIPs
     ///
     /// Anyone who may create a service can then take the traffic to a host outside of the mesh. Limit that with
@@ -532,7 +542,7 @@ impl TryFrom<ServeArgs> for Config {
             hubble_relay_listen: args.hubble_relay_listen,
             join_listen: args.join_listen.unwrap_or(SocketAddr::new(args.listen.ip(), JOIN_PORT)),
             status_addresses: args.status_address,
-            cidrs,
+            cidrs: ClusterCidrs { node_ports: args.node_port_range, ..cidrs },
             identity_labels: LabelFilter::new(args.identity_labels.iter().map(String::as_str))
                 .context("--identity-labels")?,
             encryption: if args.encryption { EncryptionMode::On } else { EncryptionMode::Off },
@@ -566,7 +576,7 @@ fn cluster_cidrs(
         [IpPrefix::V4(v4), IpPrefix::V6(v6)] | [IpPrefix::V6(v6), IpPrefix::V4(v4)] => (Some(v4), Some(v6)),
         _ => bail!("--service-cidr: use one range, or one range each for IPv4 and IPv6"),
     };
-    let cidrs = ClusterCidrs { pods, services, services6, load_balancers };
+    let cidrs = ClusterCidrs { pods, services, services6, load_balancers, ..ClusterCidrs::default() };
 
     if let Some(range) = cidrs.load_balancers.ranges.iter().find(|range| !is_host_address_range(range)) {
         bail!("--load-balancer-pool: {range} contains addresses that hosts cannot have");
@@ -601,6 +611,7 @@ mod tests {
             cluster: "paris".to_owned(),
             cluster_id: 7,
             max_clusters: 255,
+            node_port_range: "30000-32767".parse().unwrap(),
             data_dir: dir.join("data"),
             manifests: Some(dir.to_owned()),
             kubeconfig: None,

@@ -50,6 +50,8 @@ k8sServicePort: 6443
 kubeProxyReplacement: true
 # `tunnel` sends packets to other nodes through VXLAN. `native` needs a network that routes pod addresses.
 routingMode: tunnel
+# UDP port of the tunnels, the same in all connected clusters. While it changes, old and new nodes do not reach each other
+tunnelPort: 8472
 # Has to be false: Landbridge adds no routes for `native`
 autoDirectNodeRoutes: false
 # Network interfaces to other nodes and to the outside, the same on all nodes, such as `eth0,eth1`. Default: all that have a route
@@ -76,6 +78,8 @@ socketLB:
 nodePort:
   # Serve node ports at 127.0.0.1 and ::1, too, for programs on the node
   localhost: false
+  # The first and the last node port, as `--service-node-port-range` of kube-apiserver
+  range: 30000-32767
 # Masquerade pod traffic that leaves all connected clusters
 enableIPv4Masquerade: true
 # Report traffic that policies deny, but forward it

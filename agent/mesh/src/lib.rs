@@ -68,6 +68,6 @@ pub use policy::{
 pub use problem::{ApplyError, Problem};
 pub use services::drains::DrainedBackend;
 pub use services::outliers::{CalledService, Outliers};
-pub use services::reserved_ports::TUNNEL_PORT;
+pub use services::reserved_ports::PortSettings;
 pub use services::slow_start::SlowStarts;
 pub use services::{BackendCount, HealthCheck, ServiceSummary};

@@ -29,7 +29,7 @@ use crate::nodes::topology::{MeshNode, Topology};
 use crate::policy::Policies;
 use crate::records::Records;
 use crate::services::node_ports;
-use crate::services::reserved_ports::ReservedPorts;
+use crate::services::reserved_ports::{PortSettings, ReservedPorts};
 use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
@@ -61,6 +61,7 @@ pub use trace::{
 pub struct Mesh {
     local: LocalNode,
     limits: MapLimits,
+    ports: PortSettings,
     /// Whether all keys of the store are known now.
     complete: bool,
     /// Whether all keys were known at some time.
@@ -135,6 +136,7 @@ impl Mesh {
             encryption: Encryption::new(local.cluster.clone(), &actual.encrypted),
             local,
             limits: MapLimits::NONE,
+            ports: PortSettings::default(),
             complete: false,
             was_complete: false,
             peers: BTreeMap::new(),
@@ -178,6 +180,12 @@ impl Mesh {
     #[must_use]
     pub const fn with_limits(mut self, limits: MapLimits) -> Self {
         self.limits = limits;
+        self
+    }
+
+    #[must_use]
+    pub const fn with_ports(mut self, ports: PortSettings) -> Self {
+        self.ports = ports;
         self
     }
 
@@ -518,7 +526,8 @@ impl Mesh {
         remote: &'a BTreeMap<&'a ClusterName, &'a Records>,
     ) -> Services<'a> {
         let Self { local, own, reachability, quality, traffic, .. } = self;
-        let reserved = ReservedPorts { topology, own: &self.node_addresses, store: &self.store };
+        let reserved =
+            ReservedPorts { ports: self.ports, topology, own: &self.node_addresses, store: &self.store };
         Services { local, topology, own, remote, reachability, quality, traffic, reserved }
     }
 

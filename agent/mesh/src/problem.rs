@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, KeyError, NamespacedName, NumericIdentity, RecordError,
+    ClusterId, ClusterName, KeyError, NamespacedName, NodePortRange, NumericIdentity, RecordError,
 };
 
 use crate::{AddressOwner, FullMap, NodeRef};
@@ -96,6 +96,11 @@ pub enum Problem {
         /// The first one.
         example: String,
     },
+    #[error(
+        "node port {port} is not served, because it is not in {range}: set nodePort.range (--node-port-range) to the range of the \
+         cluster"
+    )]
+    NodePortRange { port: u16, range: NodePortRange },
     /// If two services have the same address and port, the first one by name gets it.
     #[error("service {service} is not reachable at {address}, which belongs to service {holder}")]
     FrontendTaken {

@@ -159,6 +159,7 @@ pub(crate) struct Node {
     pub(crate) uplinks: Uplinks,
     pub(crate) policy_audit_mode: bool,
     pub(crate) host_policies: landbridge_agent_mesh::HostSettings,
+    pub(crate) ports: landbridge_agent_mesh::PortSettings,
     pub(crate) localhost_node_ports: bool,
     /// Where this agent reaches the store.
     pub(crate) store: BTreeSet<SocketAddr>,
@@ -184,6 +185,7 @@ impl Reconciler {
             mesh: Mesh::new(node.local, datapath.maps())
                 .with_limits(datapath.limits())
                 .with_store(node.store)
+                .with_ports(node.ports)
                 .with_link_mtu(node.network.link_mtu())
                 .with_host_settings(node.host_policies)
                 .with_slow_starts(slow_starts)

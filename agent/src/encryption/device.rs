@@ -45,6 +45,7 @@ pub(crate) enum WireGuardMode {
 #[derive(Clone, Debug)]
 pub(crate) struct DeviceSettings {
     pub(crate) mode: WireGuardMode,
+    pub(crate) tunnel_port: u16,
     /// Shared with `landbridge-wireguard`.
     pub(crate) folder: PathBuf,
     pub(crate) mtu: u32,

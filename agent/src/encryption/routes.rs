@@ -9,7 +9,6 @@ use landbridge_agent_mesh::EncryptionPlan;
 use landbridge_kvstore_schema::IpPrefix;
 
 use crate::host::netlink::{Netlink, NetlinkError};
-use crate::host::node_network::OVERLAY_PORT;
 use crate::host::routes::{self, Route, RouteTable};
 use crate::host::sysctl;
 
@@ -18,13 +17,23 @@ const INTO_DEVICE: (u32, u32) = (76, 0x4c42);
 const UNREACHABLE: (u32, u32) = (77, 0x4c43);
 
 /// Both tables, as the kernel has them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct TunnelRoutes {
+    /// Of tunnels.
+    port: u16,
     into_device: RouteTable,
     unreachable: RouteTable,
 }
 
 impl TunnelRoutes {
+    pub(super) const fn new(port: u16) -> Self {
+        Self { port, into_device: RouteTable::new(), unreachable: RouteTable::new() }
+    }
+
+    pub(super) fn forget(&mut self) {
+        *self = Self::new(self.port);
+    }
+
     pub(super) async fn reload(&mut self, netlink: &Netlink) -> Result<(), NetlinkError> {
         self.into_device = routes::read(netlink, INTO_DEVICE.1).await?;
         self.unreachable = routes::read(netlink, UNREACHABLE.1).await?;
@@ -39,7 +48,7 @@ impl TunnelRoutes {
     ) -> Result<(), NetlinkError> {
         let route = Route { interface: None, source: None, mtu: None };
         let desired = plan.required().map(|(_, node)| (IpPrefix::host(node.underlay), route)).collect();
-        write(netlink, UNREACHABLE, &mut self.unreachable, &desired).await
+        write(netlink, (UNREACHABLE, self.port), &mut self.unreachable, &desired).await
     }
 
     pub(super) async fn lead_into(
@@ -52,7 +61,8 @@ impl TunnelRoutes {
             (IpPrefix::host(node.underlay), Route { interface: Some(device), source: node.source, mtu: None })
         });
         let before = self.into_device.len();
-        let written = write(netlink, INTO_DEVICE, &mut self.into_device, &desired.collect()).await;
+        let written =
+            write(netlink, (INTO_DEVICE, self.port), &mut self.into_device, &desired.collect()).await;
         if self.into_device.len() < before {
             // The kernel may have applied the MTU of WireGuard to the node's own route. That ends by itself after ten minutes.
             let _ = sysctl::forget_path_mtus();
@@ -63,7 +73,7 @@ impl TunnelRoutes {
 
 pub(super) async fn remove_all(netlink: &Netlink) -> Result<(), NetlinkError> {
     for rule in [INTO_DEVICE, UNREACHABLE] {
-        write(netlink, rule, &mut routes::read(netlink, rule.1).await?, &RouteTable::new()).await?;
+        write(netlink, (rule, 0), &mut routes::read(netlink, rule.1).await?, &RouteTable::new()).await?;
     }
     Ok(())
 }
@@ -71,7 +81,7 @@ pub(super) async fn remove_all(netlink: &Netlink) -> Result<(), NetlinkError> {
 /// Changes a table, and has its rule for each IP family with a route. Returns the first error.
 async fn write(
     netlink: &Netlink,
-    rule: (u32, u32),
+    (rule, port): ((u32, u32), u16),
     actual: &mut RouteTable,
     desired: &RouteTable,
 ) -> Result<(), NetlinkError> {
@@ -81,7 +91,7 @@ async fn write(
     }
     for is_ipv4 in [true, false] {
         let is_wanted = desired.keys().any(|prefix| prefix.network().is_ipv4() == is_ipv4);
-        outcome = outcome.and(netlink.set_port_rule((OVERLAY_PORT, is_ipv4), rule, is_wanted).await);
+        outcome = outcome.and(netlink.set_port_rule((port, is_ipv4), rule, is_wanted).await);
     }
     outcome
 }

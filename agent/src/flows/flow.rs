@@ -20,8 +20,8 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{AddressName, PolicyExplanation, PolicyLookup};
 use landbridge_bpf_maps::{
-    Address, Direction, Event, EventKind, PolicyVerdict, Reason, ServiceKey, SocketEvent, SocketPoint,
-    SocketTranslation, TracePoint, identity,
+    Address, Direction, Event, EventKind, PolicyVerdict, Reason, SocketEvent, SocketPoint, SocketTranslation,
+    TracePoint, identity,
 };
 use landbridge_kvstore_schema::{Label, Labels, NumericIdentity};
 use landbridge_proxy::dns::{self, DnsEvent};
@@ -198,11 +198,6 @@ fn is_encrypted(event: &Event, names: &FlowNames) -> bool {
     !is_plain
         && !is_between_nodes
         && [event.source, event.destination].iter().any(|end| names.encrypted.contains(&(*end).into()))
-}
-
-/// Returns the key of [`FlowNames::node_ports`], if a port may be a `NodePort`.
-fn node_port(port: [u8; 2], protocol: u8) -> Option<(u16, u8)> {
-    ServiceKey::is_in_node_port_range(port).then_some((u16::from_be_bytes(port), protocol))
 }
 
 /// Returns the question that policies answered about a packet, if they decided about it.

@@ -12,8 +12,6 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, recv, sendto, socket};
 use tracing::{debug, info, warn};
 
-use crate::host::node_network::OVERLAY_PORT;
-
 /// The kernel replies at once, or not at all.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// More than the kernel writes into one packet of a dump.
@@ -64,10 +62,10 @@ struct BaseChain {
 }
 
 /// Logs the firewall chains that may drop traffic of the mesh.
-pub(crate) fn log_dropping_chains(is_masquerading: bool) {
+pub(crate) fn log_dropping_chains(is_masquerading: bool, tunnel_port: u16) {
     if fs::read_to_string(LEGACY_TABLES).is_ok_and(|tables| tables.lines().any(|table| table == "filter")) {
         info!(
-            "the agent cannot read the rules of iptables-legacy: check that INPUT accepts UDP port {OVERLAY_PORT} and packets of pods (interfaces lb+)"
+            "the agent cannot read the rules of iptables-legacy: check that INPUT accepts UDP port {tunnel_port} and packets of pods (interfaces lb+)"
         );
     }
     let chains = match dropping_chains() {
@@ -81,7 +79,7 @@ pub(crate) fn log_dropping_chains(is_masquerading: bool) {
         match (hook, is_masquerading) {
             (INPUT, _) => warn!(
                 chain,
-                "a firewall drops packets to the node by default: check that it accepts packets of pods (interfaces lb+), and UDP port {OVERLAY_PORT} from other nodes"
+                "a firewall drops packets to the node by default: check that it accepts packets of pods (interfaces lb+), and UDP port {tunnel_port} from other nodes"
             ),
             (_, true) => info!(
                 chain,

@@ -7,19 +7,18 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use landbridge_kvstore_schema::NODE_PORTS;
 use tracing::warn;
 
 type Ports = RangeInclusive<u16>;
 
 /// Logs a warning with the conflicting ports and the `sysctl` command that reserves them.
-pub(crate) fn warn_about_conflicts(masquerade: &Ports) {
+pub(crate) fn warn_about_conflicts(masquerade: &Ports, node_ports: &Ports) {
     let setting = |name: &str| fs::read_to_string(Path::new("/proc/sys/net/ipv4").join(name));
     let (Ok(local), Ok(reserved)) = (setting("ip_local_port_range"), setting("ip_local_reserved_ports"))
     else {
         return;
     };
-    let ranges = [masquerade, &NODE_PORTS].into_iter();
+    let ranges = [masquerade, node_ports].into_iter();
     let conflicts = ranges.filter(|ports| has_conflict(&local, &reserved, ports));
     let conflicts: Vec<String> =
         conflicts.map(|ports| format!("{}-{}", ports.start(), ports.end())).collect();

@@ -13,7 +13,6 @@ mod uplink;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use landbridge_agent_mesh::TUNNEL_PORT;
 use landbridge_kvstore_schema::IpPrefix;
 use tracing::{info, warn};
 
@@ -26,7 +25,6 @@ use crate::host::sysctl::{self, SysctlError};
 
 pub(crate) const OVERLAY_INTERFACE: &str = "lb_vxlan";
 pub(crate) const WIREGUARD_INTERFACE: &str = "lb_wg";
-pub(crate) const OVERLAY_PORT: u16 = TUNNEL_PORT;
 /// Bytes that a tunnel over IPv4 adds to a packet: Ethernet 14, VXLAN 8, UDP 8, IPv4 20.
 const OVERLAY_OVERHEAD: u32 = 50;
 /// An IPv6 header is longer than an IPv4 header by this many bytes.
@@ -44,10 +42,10 @@ pub(crate) enum NodeNetworkError {
     )]
     Mtu { uplinks: Uplinks, mtu: u32, needed: u32 },
     #[error(
-        "another interface or program uses UDP port {OVERLAY_PORT}, which {OVERLAY_INTERFACE} needs: remove it, for example \
-         `ip link delete flannel.1` or `cilium_vxlan`"
+        "another interface or program uses UDP port {0}, which {OVERLAY_INTERFACE} needs: set another tunnelPort \
+         (--tunnel-port), or remove it, for example `ip link delete flannel.1` or `cilium_vxlan`"
     )]
-    PortTaken(#[source] NetlinkError),
+    PortTaken(u16, #[source] NetlinkError),
 }
 
 /// How packets of pods reach other nodes.
@@ -89,7 +87,7 @@ impl NodeNetwork {
         netlink: &Netlink,
         uplinks: &Uplinks,
         cidr: PodCidr,
-        routing: Routing,
+        (routing, port): (Routing, u16),
         mtu: Option<u32>,
     ) -> Result<Self, NodeNetworkError> {
         let mtu = uplinks.iter().map(|uplink| uplink.mtu).chain(mtu).min().unwrap_or_default();
@@ -105,7 +103,7 @@ impl NodeNetwork {
         }
         let overlay_mtu = mtu - overhead;
         let has_ipv6 = cidr.has_ipv6();
-        let overlay = set_up_overlay(netlink, mtu, has_ipv6).await?;
+        let overlay = set_up_overlay(netlink, port, mtu, has_ipv6).await?;
         set_addresses(netlink, overlay, cidr).await?;
         set_kernel_parameters(uplinks, has_ipv6)?;
         warn_about_other_interfaces(netlink, uplinks, cidr).await?;
@@ -193,19 +191,24 @@ pub(crate) const fn host_prefix_len(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
-async fn set_up_overlay(netlink: &Netlink, mtu: u32, has_ipv6: bool) -> Result<u32, NodeNetworkError> {
+async fn set_up_overlay(
+    netlink: &Netlink,
+    port: u16,
+    mtu: u32,
+    has_ipv6: bool,
+) -> Result<u32, NodeNetworkError> {
     let explain = |error: NetlinkError| {
-        if error.is_taken() { NodeNetworkError::PortTaken(error) } else { error.into() }
+        if error.is_taken() { NodeNetworkError::PortTaken(port, error) } else { error.into() }
     };
     match netlink.interface(OVERLAY_INTERFACE).await? {
-        Some(Interface { kind: InterfaceKind::Overlay { port: OVERLAY_PORT }, .. }) => {}
+        Some(Interface { kind: InterfaceKind::Overlay { port: found }, .. }) if found == port => {}
         Some(other) => {
             warn!(interface = OVERLAY_INTERFACE, kind = ?other.kind, "replacing an interface of another kind");
             netlink.remove_link(OVERLAY_INTERFACE).await?;
-            netlink.add_overlay(OVERLAY_INTERFACE, OVERLAY_PORT, mtu).await.map_err(explain)?;
+            netlink.add_overlay(OVERLAY_INTERFACE, port, mtu).await.map_err(explain)?;
         }
         None => {
-            netlink.add_overlay(OVERLAY_INTERFACE, OVERLAY_PORT, mtu).await.map_err(explain)?;
+            netlink.add_overlay(OVERLAY_INTERFACE, port, mtu).await.map_err(explain)?;
             info!(interface = OVERLAY_INTERFACE, mtu, "overlay interface created");
         }
     }

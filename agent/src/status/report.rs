@@ -72,6 +72,8 @@ pub(crate) struct ReportSources {
     pub(crate) aborted_connections: watch::Receiver<u64>,
     pub(crate) drained_connections: watch::Receiver<Option<DrainedConnections>>,
     pub(crate) encryption: watch::Receiver<EncryptionReport>,
+    /// `None` with direct routing.
+    pub(crate) tunnel_port: Option<u16>,
     /// The networks of the uplinks.
     pub(crate) subnets: Vec<IpPrefix>,
     /// Request to renew the agent's certificate. `None` if the report is not used for that.
@@ -222,6 +224,7 @@ impl ReportSources {
             paths,
             omitted_paths: BTreeMap::new(),
             subnets: self.subnets.clone(),
+            tunnel_port: self.tunnel_port,
             endpoints: status.endpoints,
             drops: drops.into_iter().map(drop_count).collect(),
             maps,

@@ -27,10 +27,11 @@ use tracing::info;
 use super::AdminContext;
 use super::error::AdminError;
 use super::node_cidrs::Trust;
+use super::status::collect::reports;
 use super::store_endpoints::{service_urls, url_of};
 use crate::config::ObjectSource;
 use crate::objects::addresses::{Addresses, url_host};
-use crate::peers::compatibility::{ClusterDescription, LocalCluster, conflicts};
+use crate::peers::compatibility::{ClusterDescription, LocalCluster, conflicts, network_conflict};
 use crate::peers::{copied_nodes, mirrored_clusters};
 use crate::pki::Certificate;
 use crate::pki::user::User;
@@ -47,6 +48,7 @@ impl AdminContext {
         let nodes = self.records.nodes.borrow().clone().ok_or(AdminError::Starting)?;
         let peers = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
         let addresses = self.addresses(&nodes.records);
+        let reports = reports(&self.store, &mut Vec::new()).await?;
         let clock_micros = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
         Ok(DescribeClusterResponse {
             name: self.config.cluster().to_string(),
@@ -59,11 +61,15 @@ impl AdminContext {
             // Peers accept these CIDRs only, not those that a node declares outside of them.
             pod_cidrs: self.config.cidrs.pods.iter().map(ToString::to_string).collect(),
             node_addresses: addresses.nodes.iter().map(ToString::to_string).collect(),
-            node_cidrs: self.own_node_cidrs(&nodes.records).await?.iter().map(ToString::to_string).collect(),
+            node_cidrs: Self::own_node_cidrs(&reports, &nodes.records)
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             clock_micros: i64::try_from(clock_micros).unwrap_or(i64::MAX),
             peers: peers.records.keys().map(ToString::to_string).collect(),
             nodes: nodes.records.keys().map(ToString::to_string).collect(),
             can_encrypt: true,
+            tunnel_port: reports.values().find_map(|report| report.tunnel_port).unwrap_or_default().into(),
         })
     }
 
@@ -124,7 +130,8 @@ impl AdminContext {
         let _lock = self.connect_lock.lock().await;
         let mut known = self.list_records::<Peer>(&Peer::prefix()).await?;
         self.update_node_addresses(&mut known).await?;
-        let found = conflicts(&self.local_cluster()?, &known, &peer);
+        let mut found = conflicts(&self.local_cluster()?, &known, &peer);
+        found.extend(network_conflict([&self.describe(now).await?, description]));
         if !found.is_empty() {
             return Err(AdminError::Conflicts(found));
         }

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use landbridge_api::admin::{ChangeNodeCidrsRequest, ChangeNodeCidrsResponse};
-use landbridge_kvstore_schema::{IpPrefix, LandbridgeRecord, Node, ObjectName, Peer};
+use landbridge_kvstore_schema::{IpPrefix, LandbridgeRecord, Node, NodeReport, ObjectName, Peer};
 use tracing::info;
 
 use super::AdminContext;
 use super::error::AdminError;
-use super::status::collect::reports;
 use crate::objects::addresses::comma_separated;
 use crate::peers::compatibility::ClusterDescription;
 use crate::peers::node_cidrs::{
@@ -50,15 +49,14 @@ pub(super) fn parse(cidrs: &[String]) -> Result<Vec<IpPrefix>, AdminError> {
 
 impl AdminContext {
     /// Returns the subnets of this cluster's nodes.
-    pub(super) async fn own_node_cidrs(
-        &self,
+    pub(super) fn own_node_cidrs(
+        reports: &BTreeMap<ObjectName, NodeReport>,
         nodes: &BTreeMap<ObjectName, Node>,
-    ) -> Result<Vec<IpPrefix>, AdminError> {
-        let reports = reports(&self.store, &mut Vec::new()).await?;
-        Ok(merged(nodes.iter().flat_map(|(name, node)| {
+    ) -> Vec<IpPrefix> {
+        merged(nodes.iter().flat_map(|(name, node)| {
             let subnets = reports.get(name).map_or(&[][..], |report| &report.subnets);
             needed_addresses(node).into_iter().map(move |address| default_cidr(address, subnets))
-        })))
+        }))
     }
 
     pub(super) async fn change_node_cidrs(

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use landbridge_kvstore_schema::{
-    AddressRange, AddressType, IpPrefix, Ipv4Prefix, Ipv6Prefix, Node, NodeAddress, Peer,
+    AddressRange, AddressType, IpPrefix, Ipv4Prefix, Ipv6Prefix, Node, NodeAddress, NodePortRange, Peer,
 };
 
 pub use self::by_cluster::AddressesByCluster;
@@ -34,6 +34,7 @@ pub struct ClusterCidrs {
     /// Without it, services have no IPv6 address.
     pub services6: Option<Ipv6Prefix>,
     pub load_balancers: LoadBalancerPool,
+    pub node_ports: NodePortRange,
 }
 
 impl ClusterCidrs {

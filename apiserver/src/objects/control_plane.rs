@@ -105,7 +105,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
     problems.extend(assigned.problems.into_values());
     let load_balancer_ips = assigned.ips;
 
-    let node_ports = node_ports::assign(&mut objects, &earlier.node_ports, &mut problems);
+    let node_ports = node_ports::assign(&mut objects, &earlier.node_ports, cidrs.node_ports, &mut problems);
     let pod_cidrs = pod_cidrs::assign(&mut objects, &earlier.pod_cidrs, &cidrs.pods, &mut problems);
     for slice in endpoint_slices::of_services(&objects) {
         objects.endpoint_slices.insert(slice.name.clone(), Arc::new(slice));

@@ -12,6 +12,7 @@ mod description;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::{ClusterId, ClusterName, Family, IpPrefix, Peer};
 
 pub use self::description::{ClusterDescription, InvalidDescription};
@@ -73,6 +74,11 @@ pub enum Conflict {
          family to --advertise of {peer}"
     )]
     StoreFamily { peer: ClusterName, family: &'static str, local: ClusterName },
+    #[error(
+        "the tunnels of cluster {} use UDP port {}, but those of {} use {}; set the same tunnelPort in all clusters",
+        .names[0], .ports[0], .names[1], .ports[1]
+    )]
+    TunnelPort { names: [String; 2], ports: [u32; 2] },
     #[error("pod CIDRs {cidrs} of cluster {peer} overlap each other or its node addresses")]
     SelfOverlap { peer: ClusterName, cidrs: String },
 }
@@ -114,6 +120,13 @@ pub fn conflicts(
         found.push(Conflict::SelfOverlap { peer: peer.name.clone(), cidrs: comma_separated(pod_cidrs) });
     }
     found
+}
+
+/// Compares how the nodes of two clusters send packets.
+pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Conflict> {
+    let (names, ports) =
+        (clusters.map(|cluster| cluster.name.clone()), clusters.map(|cluster| cluster.tunnel_port));
+    (!ports.contains(&0) && ports[0] != ports[1]).then_some(Conflict::TunnelPort { names, ports })
 }
 
 fn check_id(

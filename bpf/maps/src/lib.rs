@@ -106,7 +106,7 @@ pub use step::Step;
 ///
 /// Increase it when the size, the layout or the meaning of a type changes. A new name of a field needs no new
 /// version: neither the kernel nor the loader compares names.
-pub const SCHEMA: u32 = 13;
+pub const SCHEMA: u32 = 14;
 
 /// Asserts the size of each type and implements `aya::Pod` for it.
 macro_rules! map_element {
@@ -160,7 +160,7 @@ map_element! {
     NameEntry => 32,
     NameKey => 20,
     NodeAddress => 8,
-    NodeConfig => 248,
+    NodeConfig => 256,
     NodeEntry => 24,
     Owner => 48,
     PolicyEntry => 4,

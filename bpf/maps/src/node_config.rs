@@ -68,6 +68,9 @@ pub struct NodeConfig {
     pub flags: u32,
     /// First and last port for masquerading; zeros for [`MASQUERADE_PORTS`].
     pub masquerade_ports: [u16; 2],
+    /// First and last port that the programs look up as `NodePort`; zeros for those of Kubernetes.
+    pub node_ports: [u16; 2],
+    pub reserved: u32,
     /// The kernel's `HZ`. With 0, clients repeat their SYN as late as without the programs.
     pub ticks_per_second: u32,
     /// Cookie of the node's own network namespace (`SO_NETNS_COOKIE`). Its sockets cannot bind ports of
@@ -86,6 +89,15 @@ impl NodeConfig {
     pub const HOST_SOCKETS_ONLY: u32 = 4;
     /// The kernel lets socket programs refuse a call with `EPERM` only (before Linux 5.18).
     pub const EPERM_ONLY: u32 = 1 << 31;
+
+    /// Whether a port, in network byte order, is in a value of [`NodeConfig::node_ports`].
+    #[inline]
+    #[must_use]
+    pub const fn is_node_port(range: [u16; 2], port: [u8; 2]) -> bool {
+        let ([first, last], port) =
+            (if range[1] == 0 { [30_000, 32_767] } else { range }, u16::from_be_bytes(port));
+        first <= port && port <= last
+    }
 
     /// Returns the first and the last port for a value of [`NodeConfig::masquerade_ports`].
     #[must_use]

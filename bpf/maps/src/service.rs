@@ -1,7 +1,5 @@
 //! Services: frontends, backends and load balancing.
 
-use core::ops::RangeInclusive;
-
 use crate::{Address, CidrKey};
 
 /// A frontend: an address and port where clients reach a service. Key of the `SERVICES` map, a
@@ -29,16 +27,6 @@ impl ServiceKey {
     pub const NODE_PORT: Address = Address::from_ipv4([0; 4]);
     /// Like [`ServiceKey::NODE_PORT`], for IPv6.
     pub const NODE_PORT6: Address = Address([0; 16]);
-    /// The ports that the programs look up as `NodePort`, by default those of Kubernetes.
-    pub const NODE_PORTS: RangeInclusive<u16> = 30_000..=32_767;
-
-    /// Whether a port, in network byte order, is in [`ServiceKey::NODE_PORTS`].
-    #[inline]
-    #[must_use]
-    pub const fn is_in_node_port_range(port: [u8; 2]) -> bool {
-        let port = u16::from_be_bytes(port);
-        *Self::NODE_PORTS.start() <= port && port <= *Self::NODE_PORTS.end()
-    }
 
     /// The key that marks `address` as an address of a node in this cluster. Its entry has no backends.
     ///
@@ -54,7 +42,7 @@ impl ServiceKey {
     #[inline]
     #[must_use]
     pub fn is_node_port(&self) -> bool {
-        Self::is_in_node_port_range(self.port)
+        self.scope != Self::NODE_ADDRESS
             && (self.address == Self::NODE_PORT || self.address == Self::NODE_PORT6)
     }
 
@@ -399,10 +387,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_port_keys_depend_on_port_range_and_family() {
-        for (port, expected) in [(29_999, false), (30_000, true), (32_767, true), (32_768, false)] {
-            assert_eq!(ServiceKey::is_in_node_port_range(u16::to_be_bytes(port)), expected, "{port}");
-        }
+    fn node_port_keys_depend_on_the_family() {
         for (address, expected) in [
             (Address::from_ipv4([172, 30, 1, 1]), ServiceKey::NODE_PORT),
             (Address([0xfd; 16]), ServiceKey::NODE_PORT6),

@@ -17,6 +17,8 @@ static CONFIG: Global<NodeConfig> = Global::new(NodeConfig {
     cluster_shift: 16,
     flags: 0,
     masquerade_ports: [0; 2],
+    node_ports: [0; 2],
+    reserved: 0,
     ticks_per_second: 0,
     netns_cookie: 0,
 });
@@ -153,6 +155,17 @@ pub fn is_masquerade_address(address: &Address, version: u8) -> bool {
 #[inline(always)]
 pub fn masquerade_ports() -> [u16; 2] {
     NodeConfig::ports_of(config!(masquerade_ports))
+}
+
+/// Whether a port, in network byte order, may be a `NodePort`.
+#[inline(always)]
+pub fn is_in_node_port_range(port: [u8; 2]) -> bool {
+    NodeConfig::is_node_port(node_ports(), port)
+}
+
+#[inline(always)]
+pub fn node_ports() -> [u16; 2] {
+    config!(node_ports)
 }
 
 /// Sends a packet to its next hop behind an uplink.

@@ -19,6 +19,7 @@ use landbridge_bpf_verdict::{
     service_nat::{has_backend_anywhere, is_in_row, search_step},
 };
 
+use crate::config::is_in_node_port_range;
 use crate::state::metrics::is_written;
 use crate::state::tables::ipcache_entry;
 
@@ -134,7 +135,7 @@ pub fn service(key: &ServiceKey) -> Option<*mut ServiceEntry> {
 #[inline(always)]
 pub fn find_service(key: &mut ServiceKey) -> Option<*mut ServiceEntry> {
     match service(key) {
-        None if ServiceKey::is_in_node_port_range(key.port) && resolve_node_port(key) != 0 => service(key),
+        None if is_in_node_port_range(key.port) && resolve_node_port(key) != 0 => service(key),
         Some(_) if key.is_node_port() => None,
         found => found,
     }
@@ -149,7 +150,7 @@ pub extern "C" fn is_service(key: *mut ServiceKey) -> u64 {
     if SERVICES.get_ptr(*key).is_some() {
         return 1;
     }
-    u64::from(ServiceKey::is_in_node_port_range(key.port) && resolve_node_port(key) != 0)
+    u64::from(is_in_node_port_range(key.port) && resolve_node_port(key) != 0)
 }
 
 /// Whether an address and port are a `NodePort` of a service; then `key` becomes its key.

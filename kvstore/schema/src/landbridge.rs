@@ -69,7 +69,7 @@ pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
     Affinity, BalanceAlgorithm, ClientKey, DnsPattern, DnsRule, Entity, ExternalAccess, Failover, HostPort,
     IcmpType, InvalidDnsPattern, LabelExpression, LabelKey, LabelOperator, LoadBalancing, LocalBackend,
-    LocalBackendPort, LocalPod, LocalPort, LocalService, NODE_PORTS, PassiveHealth, PeerReference, Policy,
+    LocalBackendPort, LocalPod, LocalPort, LocalService, NodePortRange, PassiveHealth, PeerReference, Policy,
     PolicyPeer, PolicyPort, PolicyRule, PortName, RateLimits, Selector, ServiceCidrs, ServiceName,
     TopologyHints, TrafficPolicy, count_backends, stopped_fault_key,
 };

@@ -48,7 +48,7 @@ pub use landbridge::{
     Ejection, EjectionCause, EncryptedPaths, EncryptionMode, EncryptionReport, Entity, ExternalAccess,
     Failover, FailoverReport, FlowRelay, Grantee, HostPort, IcmpType, InvalidDnsPattern, InvalidPublicKey,
     Invite, LabelExpression, LabelKey, LabelOperator, LandbridgeKey, LandbridgeRecord, LoadBalancing,
-    LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MapUsage, NODE_PORTS, NodeKeys,
+    LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MapUsage, NodeKeys, NodePortRange,
     NodeReport, PUBLISHER_LOCK, PassiveHealth, PathCounts, PathFault, PathReport, Peer, PeerReference,
     Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Proposal, ProxyState, PublicKey, Ramp, RateLimits,
     RetiredKeys, Selector, ServiceCidrs, ServiceName, ServiceReport, SharedFacts, StoreEndpoints,

@@ -173,7 +173,7 @@ impl Mesh {
         let ((own, _), (address, peer)) =
             if direction == Direction::Egress { (client, server) } else { (server, client) };
         let packet = FirstPacket { source: client.0.into(), destination: server.0.into(), protocol, port };
-        if *subject == *HOST && packet.is_exempt(exemptions, direction, peer) {
+        if *subject == *HOST && packet.is_exempt((exemptions, self.ports), direction, peer) {
             return (Effect::Allowed, Vec::new());
         }
         // The address may be in a CIDR of the new rules, unless a node has put its own there.

@@ -7,14 +7,25 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::{KEY_CHECK_PORT, ServiceKey, WIREGUARD_PORT};
-use landbridge_kvstore_schema::LocalService;
+use landbridge_kvstore_schema::{LocalService, NodePortRange};
 
 use crate::nodes::topology::Topology;
 
-/// UDP port of tunnels. It is that of Linux and Cilium; RFC 7348 has 4789.
-///
-/// No service has a backend there: from outside, anyone could send tunnel packets with any identity through it.
-pub const TUNNEL_PORT: u16 = 8472;
+/// The ports that are settings of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PortSettings {
+    /// UDP port of tunnels. No service has a backend there: from outside, anyone could send tunnel packets with any identity
+    /// through it.
+    pub tunnel: u16,
+    pub node_ports: NodePortRange,
+}
+
+impl Default for PortSettings {
+    /// The tunnel port is that of Linux and Cilium; RFC 7348 has 4789.
+    fn default() -> Self {
+        Self { tunnel: 8472, node_ports: NodePortRange::default() }
+    }
+}
 
 /// The store (2379, 2380, and 2479, 2480 beside the etcd of kubeadm), the admin API and the health checks of Landbridge, the
 /// Kubernetes API server, the kubelet, and the health checks of etcd and of the control plane.
@@ -30,6 +41,7 @@ const UDP: u8 = 17;
 /// Finds the ports that services cannot have.
 #[derive(Clone, Copy)]
 pub(crate) struct ReservedPorts<'a> {
+    pub(crate) ports: PortSettings,
     pub(crate) topology: &'a Topology,
     /// Addresses of this node that its record may not have.
     pub(crate) own: &'a BTreeSet<IpAddr>,
@@ -44,7 +56,8 @@ impl ReservedPorts<'_> {
         // A load balancer may assign the addresses of nodes, and then its administrator knows of it.
         let is_declared = !service.external.assigned.contains(&address) && !frontend.is_node_port();
         let is_ssh = (frontend.protocol, u16::from_be_bytes(frontend.port)) == (TCP, SSH_PORT);
-        let is_of_node = is_declared && (is_ssh || ServiceKey::is_in_node_port_range(frontend.port));
+        let is_of_node =
+            is_declared && (is_ssh || self.ports.node_ports.contains(u16::from_be_bytes(frontend.port)));
         self.has(frontend) || self.is_pod(address) || is_of_node && self.is_node(address)
     }
 
@@ -58,7 +71,7 @@ impl ReservedPorts<'_> {
         let (address, port) = (IpAddr::from(frontend.address), u16::from_be_bytes(frontend.port));
         let is_needed = match frontend.protocol {
             TCP => TCP_PORTS.contains(&port),
-            UDP => [TUNNEL_PORT, WIREGUARD_PORT, KEY_CHECK_PORT].contains(&port),
+            UDP => [self.ports.tunnel, WIREGUARD_PORT, KEY_CHECK_PORT].contains(&port),
             _ => false,
         };
         is_needed && self.is_node(address)
@@ -68,7 +81,7 @@ impl ReservedPorts<'_> {
     /// Whether tunnels may end at this address and port: it is not a pod, and nodes have addresses that their records
     /// lack.
     pub(crate) fn is_tunnel(self, address: IpAddr, protocol: u8, port: u16) -> bool {
-        (protocol, port) == (UDP, TUNNEL_PORT) && !self.is_pod(address)
+        (protocol, port) == (UDP, self.ports.tunnel) && !self.is_pod(address)
     }
 
     pub(crate) fn is_node(self, address: IpAddr) -> bool {

@@ -6,8 +6,8 @@ use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Address, CidrKey, ServiceKey, SourceKey};
 use landbridge_kvstore_schema::{
-    ExternalAccess, HostPort, LandbridgeRecord, LocalBackend, LocalPod, LocalPort, LocalService, NODE_PORTS,
-    Protocol, RateLimits, TrafficPolicy,
+    ExternalAccess, HostPort, LandbridgeRecord, LocalBackend, LocalPod, LocalPort, LocalService, Protocol,
+    RateLimits, TrafficPolicy,
 };
 
 use super::fixture::*;
@@ -72,11 +72,6 @@ fn traffic_policies_select_the_backends() {
             );
         }
     }
-}
-
-#[test]
-fn apiserver_and_programs_have_the_same_node_port_range() {
-    assert_eq!(NODE_PORTS, ServiceKey::NODE_PORTS);
 }
 
 #[test]

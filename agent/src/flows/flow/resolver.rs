@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use landbridge_agent_mesh::{AddressName, PolicyExplanation};
 use landbridge_bpf_loader::DatapathEvent;
+use landbridge_kvstore_schema::NodePortRange;
 use landbridge_proxy::control::Request;
 use landbridge_proxy::dns::DnsEvents;
 
 use super::host_names::HostNames;
 use super::shared::Shared;
 use super::socket_owners::{SocketOwner, SocketOwners};
-use super::{EventClock, Flow, FlowNames, is_refused_call, node_port, policy_lookup};
+use super::{EventClock, Flow, FlowNames, is_refused_call, policy_lookup};
 use crate::datapath::view::{NameQuery, Names, NodeView};
 
 /// Longest wait for the events of the proxy. Those of the programs wait meanwhile.
@@ -22,6 +23,7 @@ pub(crate) struct FlowResolver {
     view: NodeView,
     /// Router address of this node.
     router: IpAddr,
+    node_ports: NodePortRange,
     owners: SocketOwners,
     hosts: HostNames,
     names: Shared<AddressName>,
@@ -29,14 +31,25 @@ pub(crate) struct FlowResolver {
 }
 
 impl FlowResolver {
-    pub(crate) fn new(view: NodeView, router: IpAddr) -> Self {
+    pub(crate) fn new(view: NodeView, router: IpAddr, node_ports: NodePortRange) -> Self {
         let (names, policies) = (Shared::new(), Shared::new());
-        Self { view, router, owners: SocketOwners::default(), hosts: HostNames::default(), names, policies }
+        Self {
+            view,
+            router,
+            node_ports,
+            owners: SocketOwners::default(),
+            hosts: HostNames::default(),
+            names,
+            policies,
+        }
     }
 
     /// Resolves the names of a batch of events, with one query for all of them.
     pub(crate) async fn resolve(&mut self, events: &[DatapathEvent]) -> Vec<Flow> {
         let owners = self.socket_owners(events).await;
+        let node_port = |port: [u8; 2], protocol: u8| {
+            Some((u16::from_be_bytes(port), protocol)).filter(|(port, _)| self.node_ports.contains(*port))
+        };
         let mut query = NameQuery::default();
         query.addresses.extend(owners.values().map(|owner| owner.address));
         query.identities.extend(owners.values().map(|owner| owner.identity));

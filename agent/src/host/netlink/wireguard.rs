@@ -52,7 +52,7 @@ impl Netlink {
         }
     }
 
-    /// Adds or removes the rule that lets UDP packets to a port try a routing table first.
+    /// Adds the rule that lets UDP packets to a port try a routing table first, or removes those of all ports.
     pub(crate) async fn set_port_rule(
         &self,
         (port, is_ipv4): (u16, bool),
@@ -66,16 +66,22 @@ impl Netlink {
             RuleAttribute::Priority(priority),
             RuleAttribute::Table(table),
             RuleAttribute::IpProtocol(IpProtocol::Udp),
-            RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
             // systemd-networkd deletes the rules of other protocols when it restarts.
             RuleAttribute::Protocol(RouteProtocol::Kernel),
         ];
         let outcome = if is_wanted {
+            rule.attributes
+                .push(RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }));
             let mut request = self.handle.rule().add();
             *request.message_mut() = rule;
             request.execute().await
         } else {
-            self.handle.rule().del(rule).execute().await
+            // There is one for each port that tunnels have had.
+            loop {
+                if let Err(error) = self.handle.rule().del(rule.clone()).execute().await {
+                    break Err(error);
+                }
+            }
         };
         match outcome {
             Err(error) if is_wanted && errno(&error) == Some(Errno::EXIST) => Ok(()),

@@ -6,13 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
-use landbridge_kvstore_schema::{NODE_PORTS, NamespacedName};
+use landbridge_kvstore_schema::{NamespacedName, NodePortRange};
 
 use super::allocator::Allocator;
 use crate::objects::{Objects, RequestedNodePort, Service, update_all};
-
-/// Size of the lower part of [`NODE_PORTS`], from which users choose static ports (KEP-3668).
-const STATIC_PORTS: u16 = 86;
 
 /// A service, and the number of one of its ports.
 type ServicePortKey = (NamespacedName, NonZeroU16);
@@ -21,6 +18,7 @@ type ServicePortKey = (NamespacedName, NonZeroU16);
 pub(super) fn assign(
     objects: &mut Objects,
     earlier: &BTreeMap<ServicePortKey, NonZeroU16>,
+    range: NodePortRange,
     problems: &mut Vec<String>,
 ) -> BTreeMap<ServicePortKey, NonZeroU16> {
     update_all(&mut objects.services, |_, service| share_between_protocols(service));
@@ -38,11 +36,13 @@ pub(super) fn assign(
                 // A service that is missing from incomplete objects may still exist.
                 None => !objects.is_complete,
             };
-            may_keep && NODE_PORTS.contains(&number.get())
+            may_keep && range.contains(number.get())
         },
     );
-    update_all(&mut objects.services, |_, service| reserve_requested(service, &mut allocator, problems));
-    let mut pool = ports_in_order();
+    update_all(&mut objects.services, |_, service| {
+        reserve_requested(service, range, &mut allocator, problems)
+    });
+    let mut pool = ports_in_order(range);
     for key in needed {
         if chosen.contains_key(&key) {
             continue;
@@ -55,8 +55,8 @@ pub(super) fn assign(
                 "service {service} has no nodePort for its port {port}, because all ports from {} to {} are \
                  in use; delete services of type NodePort, or set allocateLoadBalancerNodePorts: false in \
                  services of type LoadBalancer",
-                NODE_PORTS.start(),
-                NODE_PORTS.end()
+                range.ports().start(),
+                range.ports().end()
             ));
         }
     }
@@ -102,6 +102,7 @@ fn ports_that_need_one(service: &Service) -> impl Iterator<Item = ServicePortKey
 /// Reserves the ports that a service requests, and removes those that it cannot have.
 fn reserve_requested(
     service: &mut Service,
+    range: NodePortRange,
     allocator: &mut Allocator<NonZeroU16, NamespacedName>,
     problems: &mut Vec<String>,
 ) {
@@ -112,7 +113,7 @@ fn reserve_requested(
         if allocator.conflict(number).is_some_and(|(_, owner)| owner == name) {
             continue;
         }
-        if let Err(reason) = reserve(allocator, number, name) {
+        if let Err(reason) = reserve(allocator, (number, range), name) {
             port.node_port = RequestedNodePort::None;
             let problem = format!(
                 "service {name} requests nodePort {number}, {reason}; use another port, or omit nodePort"
@@ -124,7 +125,7 @@ fn reserve_requested(
         }
     }
     if let Some(number) = external.health_check_port
-        && let Err(reason) = reserve(allocator, number, name)
+        && let Err(reason) = reserve(allocator, (number, range), name)
     {
         external.health_check_port = None;
         problems.push(format!(
@@ -136,19 +137,20 @@ fn reserve_requested(
 /// Reserves a node port, or returns the reason why the service cannot have it.
 fn reserve(
     allocator: &mut Allocator<NonZeroU16, NamespacedName>,
-    number: NonZeroU16,
+    (number, range): (NonZeroU16, NodePortRange),
     service: &NamespacedName,
 ) -> Result<(), String> {
-    if !NODE_PORTS.contains(&number.get()) {
-        return Err(format!("which is not in the range {}-{}", NODE_PORTS.start(), NODE_PORTS.end()));
+    if !range.contains(number.get()) {
+        return Err(format!("which is not in the range {range}"));
     }
     let reserved = allocator.reserve(number, service);
     reserved.map_err(|(_, owner)| format!("which service {owner} uses"))
 }
 
 /// Returns all node ports in the order of assignment: the static ports come last.
-fn ports_in_order() -> impl Iterator<Item = NonZeroU16> {
-    let (first, last) = NODE_PORTS.into_inner();
-    let dynamic = first + STATIC_PORTS;
+fn ports_in_order(range: NodePortRange) -> impl Iterator<Item = NonZeroU16> {
+    let (first, last) = range.ports().into_inner();
+    // The size of the lower part, from which users choose static ports (KEP-3668).
+    let dynamic = first + ((last - first) / 32).clamp(16, 128).min(last - first);
     (dynamic..=last).chain(first..dynamic).filter_map(NonZeroU16::new)
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
-use landbridge_kvstore_schema::{ExternalAccess, IpPrefix, NODE_PORTS, TrafficPolicy};
+use landbridge_kvstore_schema::{ExternalAccess, IpPrefix, TrafficPolicy};
 
 use super::types;
 use crate::objects::annotations::SOURCE_RANGES;
@@ -141,11 +141,11 @@ fn health_check_port(
     match spec.health_check_node_port {
         None | Some(0) => {
             if is_needed {
-                warnings.push(path.error(format!(
-                    "the load balancer cannot check which nodes have backends, use a port from {} to {}",
-                    NODE_PORTS.start(),
-                    NODE_PORTS.end()
-                )));
+                warnings.push(
+                    path.error(
+                        "the load balancer cannot check which nodes have backends, use a free node port",
+                    ),
+                );
             }
             Ok(None)
         }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use landbridge_apiserver::objects::addresses::ClusterCidrs;
 use landbridge_apiserver::objects::control_plane::{Allocations, Completed, complete};
-use landbridge_apiserver::objects::load_balancer_pool::LoadBalancerPool;
 use landbridge_apiserver::objects::{
     ClusterIps, FailoverSettings, Node, Object, Objects, RequestedAddress, RequestedNodePort, Service,
     ServicePort, TargetPort, TrafficDistribution,
@@ -63,7 +62,7 @@ fn cidrs() -> ClusterCidrs {
         services: Some("10.96.0.0/28".parse().unwrap()),
         services6: Some("fd10:96::/124".parse().unwrap()),
         pods: vec!["10.1.0.0/21".parse().unwrap()],
-        load_balancers: LoadBalancerPool::default(),
+        ..ClusterCidrs::default()
     }
 }
 

@@ -8,7 +8,7 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::ServiceKey;
 
-use crate::config::{has_socket_errors, namespace};
+use crate::config::{has_socket_errors, is_in_node_port_range, namespace};
 use crate::hooks::sockets::{Family, PROCEED, REFUSE, SocketAddress};
 use crate::services::is_service;
 
@@ -32,7 +32,7 @@ fn check_bind(ctx: &SockAddrContext, family: Family) -> i32 {
     let protocol = unsafe { (*ctx.sock_addr).protocol } as u8;
     let mut key = ServiceKey { address, port, protocol, scope: ServiceKey::INTERNAL };
     // SAFETY: the helper takes the context.
-    if !ServiceKey::is_in_node_port_range(key.port)
+    if !is_in_node_port_range(key.port)
         || unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != namespace()
     {
         return PROCEED;

@@ -18,7 +18,7 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::{
     Direction, EXEMPTIONS_LEN, Endpoint, Exemption, IpcacheEntry, NodeAddress, NodeNumber, PolicySet, Reason,
-    ServiceKey, identity,
+    identity,
 };
 use landbridge_bpf_verdict::{
     Connections as _, ConntrackStatus, Flow, Fragments as _, Ipcache as _, Scope,
@@ -28,7 +28,7 @@ use landbridge_bpf_verdict::{
     packet::protocol,
 };
 
-use crate::config::{is_direct, overlay_interface, overlay_port};
+use crate::config::{is_direct, is_in_node_port_range, overlay_interface, overlay_port};
 use crate::packet::frame::{OrDrop, PASS, arrival_interface, finish, interface, read_packet};
 use crate::packet::policy::check_host;
 use crate::packet::routing::is_forwarded;
@@ -150,7 +150,7 @@ pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64
     // Firewall rules may masquerade the containers of other networks, such as Docker's.
     let is_forwarded = arrival_interface(ctx) != 0;
     if is_forwarded
-        && (ServiceKey::is_in_node_port_range(flow.source_port)
+        && (is_in_node_port_range(flow.source_port)
             || sender_entry(&flow.source).identity != identity::HOST)
     {
         return 0;

@@ -1,6 +1,6 @@
 //! The parsed headers of a packet.
 
-use landbridge_bpf_maps::{Address, ConnectionKey, Direction, ServiceKey};
+use landbridge_bpf_maps::{Address, ConnectionKey, Direction, NodeConfig};
 
 use super::{has_ports, icmp};
 
@@ -126,10 +126,10 @@ impl Flow {
         self.is_request() && is_echo && self.fragment == Fragment::WHOLE && self.source_port != [0; 2]
     }
 
-    /// Whether the destination port is in the range of `NodePorts`, see [`ServiceKey::NODE_PORT`].
+    /// Whether the destination port is in the range of [`NodeConfig::node_ports`].
     #[inline(always)]
-    pub fn is_for_node_port(&self) -> bool {
-        has_ports(self.protocol) && ServiceKey::is_in_node_port_range(self.destination_port)
+    pub fn is_for_node_port(&self, range: [u16; 2]) -> bool {
+        has_ports(self.protocol) && NodeConfig::is_node_port(range, self.destination_port)
     }
 
     /// Whether a pod called a service and is itself the backend.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use landbridge_kvstore_schema::{AddressRange, ClusterName, IpPrefix};
+use landbridge_kvstore_schema::{AddressRange, ClusterName, IpPrefix, NodePortRange};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -33,6 +33,7 @@ pub(super) struct Values {
     kube_proxy_replacement: bool,
     auto_direct_node_routes: bool,
     routing_mode: RoutingMode,
+    tunnel_port: u16,
     devices: String,
     #[serde(rename = "MTU")]
     mtu: u16,
@@ -283,6 +284,8 @@ struct SocketLb {
 #[serde(deny_unknown_fields)]
 struct NodePort {
     localhost: bool,
+    #[schemars(pattern(r"^[0-9]+[-,][0-9]+$"))]
+    range: String,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -369,6 +372,7 @@ impl Values {
         for range in &self.load_balancer.pool {
             range.parse::<AddressRange>().context("loadBalancer.pool")?;
         }
+        self.node_port.range.parse::<NodePortRange>().map_err(|error| anyhow!("nodePort.range: {error}"))?;
         let replicas = self.apiserver.replicas;
         ensure!([0, 1, 3, 5].contains(&replicas), "apiserver.replicas: {replicas} is not 1, 3 or 5");
         let host = &self.k8s_service_host;

@@ -31,6 +31,9 @@ pub struct NodeReport {
     /// The networks of the node's uplinks. Not more than a few.
     #[serde(skip_serializing_if = "is_default")]
     pub subnets: Vec<IpPrefix>,
+    /// UDP port of its tunnels. `None` with direct routing, and for older versions.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tunnel_port: Option<u16>,
     /// Number of pods on the node.
     pub endpoints: u32,
     pub drops: Vec<DropCount>,

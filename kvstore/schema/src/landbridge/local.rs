@@ -12,7 +12,7 @@ mod service_cidrs;
 
 pub use client_key::ClientKey;
 pub use dns_pattern::{DnsPattern, InvalidDnsPattern};
-pub use external_access::{ExternalAccess, NODE_PORTS, TrafficPolicy};
+pub use external_access::{ExternalAccess, NodePortRange, TrafficPolicy};
 pub use failover::{Failover, PassiveHealth, stopped_fault_key};
 pub use load_balancing::{BalanceAlgorithm, LoadBalancing};
 pub use pod::{HostPort, LocalPod, RateLimits};

@@ -281,7 +281,7 @@ impl Model {
         let [port, _] = self.config.masquerade_ports;
         flow.fragment == Fragment::LATER
             || flow.destination_port == port.to_be_bytes()
-            || flow.is_for_node_port()
+            || flow.is_for_node_port([0; 2])
     }
 
     fn router(&self, flow: &Flow) -> Address {

@@ -118,7 +118,10 @@ impl Model {
             return (!key.is_node_port()).then_some(key);
         }
         let every = key.as_node_port();
-        let service = self.services.get(&every).filter(|_| ServiceKey::is_in_node_port_range(key.port))?;
+        let service = self
+            .services
+            .get(&every)
+            .filter(|_| landbridge_bpf_loader::maps::NodeConfig::is_node_port([0; 2], key.port))?;
         let mark = self.services.get(&ServiceKey::node_address(key.address));
         let is_known = key.scope == ServiceKey::INTERNAL
             && mark.is_some_and(|mark| service.entry.is_for_this_node <= mark.entry.is_for_this_node);

@@ -71,6 +71,16 @@ impl Mesh {
         let parts = self.service_parts(topology, &remote);
         let (mut services, sources, mut problems, in_maps) =
             parts.frontends(&self.services, self.limits, &mut slow_start);
+        let is_outside = |key: &&ServiceKey| {
+            key.is_node_port() && !self.ports.node_ports.contains(u16::from_be_bytes(key.port))
+        };
+        let range = self.ports.node_ports;
+        problems.extend(
+            services
+                .keys()
+                .find(is_outside)
+                .map(|key| Problem::NodePortRange { port: u16::from_be_bytes(key.port), range }),
+        );
         services.extend(self.node_marks(topology.local_nodes(), &services));
         let own = topology.local_nodes().filter(|node| self.local.is_this_node(&node.name));
         let own = own.flat_map(MeshNode::underlay_addresses).chain(self.node_addresses.iter().copied());

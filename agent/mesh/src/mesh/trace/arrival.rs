@@ -11,7 +11,7 @@ use crate::Mesh;
 impl Mesh {
     /// Follows a connection from its arrival at this node to the pod.
     pub fn arrive(&self, maps: &impl LiveMaps, packet: &FirstPacket, arrival: Arrival) -> Vec<Step> {
-        let (packet, mut steps) = (&to_host_port(maps, *packet), Vec::new());
+        let (packet, mut steps) = (&to_host_port(maps, self.ports, *packet), Vec::new());
         let FirstPacket { source, destination, .. } = *packet;
         let names = self.address_names(&[IpAddr::from(source)].into());
         let client = Named(names.values().next(), source);
@@ -71,9 +71,10 @@ impl Mesh {
 }
 
 /// Returns the packet that a pod gets, if this one is for its host port. Host policies do not see it.
-fn to_host_port(maps: &impl LiveMaps, packet: FirstPacket) -> FirstPacket {
+fn to_host_port(maps: &impl LiveMaps, ports: crate::PortSettings, packet: FirstPacket) -> FirstPacket {
     let is_for_node = identity_of(maps, &packet.destination) == identity::HOST;
-    let service = service_at(maps, packet.destination, packet.port, packet.protocol).filter(|_| is_for_node);
+    let service =
+        service_at((maps, ports), packet.destination, packet.port, packet.protocol).filter(|_| is_for_node);
     match service.as_ref().map(|service| &service.backends[..]) {
         Some([pod]) if maps.endpoint(&pod.address).is_some() => {
             FirstPacket { destination: pod.address, port: u16::from_be_bytes(pod.port), ..packet }

@@ -191,9 +191,9 @@ impl Mesh {
             let advice = format!(
                 "check that {node} runs, and that the network between the nodes forwards its packets{}",
                 match route {
-                    _ if is_encrypted => " (WireGuard, UDP port 51871)",
-                    Ok(Route::Tunnel(_)) => " (VXLAN, UDP port 8472)",
-                    _ => "",
+                    _ if is_encrypted => " (WireGuard, UDP port 51871)".to_owned(),
+                    Ok(Route::Tunnel(_)) => format!(" (VXLAN, UDP port {})", self.ports.tunnel),
+                    _ => String::new(),
                 }
             );
             return Step::failed(StepKind::Route, None, text, advice);

@@ -89,7 +89,7 @@ impl Mesh {
     ) -> Resolved {
         let Question { protocol, port, .. } = *question;
         let address = Address::from(address.to_canonical());
-        let Some(found) = service_at(maps, address, port, protocol) else {
+        let Some(found) = service_at((maps, self.ports), address, port, protocol) else {
             return (Vec::new(), vec![(address, port)]);
         };
         let names = self.address_names(&[IpAddr::from(address)].into());

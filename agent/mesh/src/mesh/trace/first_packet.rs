@@ -11,7 +11,7 @@ use landbridge_bpf_verdict::{
     Connections, ConntrackStatus, Flow, Fragments, Ipcache, Rules, admit, host, ipcache_entry, sender,
 };
 
-use crate::{ServiceSpec, TUNNEL_PORT};
+use crate::{PortSettings, ServiceSpec};
 
 /// The maps that decide about a connection: those of the kernel, or their contents in tests.
 pub trait LiveMaps: Rules + Ipcache {
@@ -137,12 +137,12 @@ impl FirstPacket {
     /// Whether no host policy applies to the packet. `peer` is the identity of the other side.
     pub(in crate::mesh) fn is_exempt(
         &self,
-        exemptions: &BTreeSet<Exemption>,
+        (exemptions, ports): (&BTreeSet<Exemption>, PortSettings),
         direction: Direction,
         peer: u32,
     ) -> bool {
         let flow = self.flow();
-        host::always_passes(&flow, direction, peer, TUNNEL_PORT.into())
+        host::always_passes(&flow, direction, peer, ports.tunnel.into())
             || host::is_exempt(&flow, direction, peer, |key| exemptions.contains(key))
     }
 
@@ -227,7 +227,7 @@ pub(super) fn identity_of(maps: &impl LiveMaps, address: &Address) -> u32 {
 
 /// Returns the service that a client in the mesh calls at an address, as `find_service` of the BPF programs.
 pub(super) fn service_at(
-    maps: &impl LiveMaps,
+    (maps, ports): (&impl LiveMaps, PortSettings),
     address: Address,
     port: u16,
     protocol: u8,
@@ -237,7 +237,7 @@ pub(super) fn service_at(
         // This address stands for all nodes. A client that uses it means its own host.
         Some(_) if key.is_node_port() => None,
         Some(found) => Some(found),
-        None if ServiceKey::is_in_node_port_range(key.port) => {
+        None if ports.node_ports.contains(port) => {
             let service = maps.service(&key.as_node_port())?;
             let is_for_this_node = service.settings.is_for_this_node;
             let mark = maps.service(&ServiceKey::node_address(address));

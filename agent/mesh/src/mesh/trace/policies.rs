@@ -46,7 +46,7 @@ impl Mesh {
         peer: u32,
     ) -> Option<Step> {
         let host = maps.endpoint(&Endpoint::HOST_KEY)?;
-        if packet.is_exempt(&self.hosts.exemptions, direction, peer) {
+        if packet.is_exempt((&self.hosts.exemptions, self.ports), direction, peer) {
             let kind = if direction == Direction::Ingress { StepKind::Ingress } else { StepKind::Egress };
             return Some(Step::passed(
                 kind,

@@ -1,17 +1,60 @@
 //! Access to a service from outside of the mesh.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 use crate::IpPrefix;
 use crate::landbridge::is_default;
 
-/// Valid node ports (Kubernetes, default of `--service-node-port-range`).
-pub const NODE_PORTS: RangeInclusive<u16> = 30_000..=32_767;
+/// The valid node ports of a cluster, as `--service-node-port-range` of Kubernetes and with its default. Never empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodePortRange {
+    first: u16,
+    last: u16,
+}
+
+impl NodePortRange {
+    pub const fn ports(self) -> RangeInclusive<u16> {
+        self.first..=self.last
+    }
+
+    pub fn contains(self, port: u16) -> bool {
+        self.ports().contains(&port)
+    }
+}
+
+impl Default for NodePortRange {
+    fn default() -> Self {
+        Self { first: 30_000, last: 32_767 }
+    }
+}
+
+/// `FIRST-LAST`, or `FIRST,LAST` as in Cilium's chart.
+impl FromStr for NodePortRange {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parsed =
+            |(first, last): (&str, &str)| Some(Self { first: first.parse().ok()?, last: last.parse().ok()? });
+        let range = text
+            .split_once(['-', ','])
+            .and_then(parsed)
+            .filter(|range| (1..=range.last).contains(&range.first));
+        range.ok_or("invalid port range, use FIRST-LAST such as 30000-32767")
+    }
+}
+
+impl fmt::Display for NodePortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.first, self.last)
+    }
+}
 
 /// External addresses of a service, and rules for clients outside of the mesh.
 ///
@@ -38,7 +81,7 @@ pub struct ExternalAccess {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub source_ranges: BTreeSet<IpPrefix>,
     /// Port on every node that reports to load balancers whether the node has backends
-    /// (`healthCheckNodePort`). One of [`NODE_PORTS`], and only with [`TrafficPolicy::Local`].
+    /// (`healthCheckNodePort`). In the [`NodePortRange`], and only with [`TrafficPolicy::Local`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_check_port: Option<NonZeroU16>,
 }

@@ -61,7 +61,7 @@ pub struct LocalPort {
     pub protocol: Protocol,
     /// Port at the cluster IPs and external addresses.
     pub port: NonZeroU16,
-    /// Port at the addresses of every node, one of [`NODE_PORTS`](super::NODE_PORTS). `None` without a node
+    /// Port at the addresses of every node, in the [range](super::NodePortRange) of the cluster. `None` without a node
     /// port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_port: Option<NonZeroU16>,
