@@ -74,7 +74,8 @@ pub struct Agent {
     reconciler: Reconciler,
     view: NodeView,
     prober: HealthProber,
-    health_checks: watch::Receiver<HealthChecks>,
+    /// `None` if kube-proxy answers them.
+    health_checks: Option<watch::Receiver<HealthChecks>>,
     announcer: AddressAnnouncer,
     monitor: Monitor,
     server: GrpcServer,
@@ -245,6 +246,7 @@ impl Agent {
             policy_audit_mode: config.policy_audit_mode,
             host_policies: config.host_settings(),
             ports: config.ports,
+            other_cni: config.other_cni,
             localhost_node_ports: config.services.localhost_node_ports,
             store: store_addresses(&config.store.endpoints),
         };
@@ -311,7 +313,7 @@ impl Agent {
             handover,
             slow_start_file,
             prober,
-            health_checks: open_ports,
+            health_checks: Some(open_ports).filter(|_| !config.is_beside_kube_proxy),
             announcer,
             monitor,
             server,
@@ -352,9 +354,12 @@ impl Agent {
             reporter.await;
             Ok(())
         });
-        tasks.spawn_cancellable("health check ports", async move {
-            health_check_ports::run(self.health_checks).await
-        });
+        if let Some(checks) = self.health_checks {
+            tasks.spawn_cancellable(
+                "health check ports",
+                async move { health_check_ports::run(checks).await },
+            );
+        }
         tasks.spawn_cancellable("load balancer addresses", self.announcer.run());
         tasks.spawn_cancellable("slow starts", async move {
             self.slow_start_file.run().await?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Parser;
-use landbridge_agent_mesh::{HostSettings, PortSettings};
+use landbridge_agent_mesh::{HostSettings, OtherCni, PortSettings};
 use landbridge_bpf_loader::maps::{Exemption, NodeConfig};
 use landbridge_bpf_loader::{Attachment, MapSizes};
 use landbridge_daemon::LogArgs;
@@ -211,6 +211,8 @@ pub struct Args {
     masquerade_ports: RangeInclusive<u16>,
     #[command(flatten)]
     services: ServiceArgs,
+    #[command(flatten)]
+    others: OtherNetworkArgs,
     /// Report traffic that policies would deny, but forward it
     ///
     /// `landbridge-agent monitor --verdict AUDIT` shows this traffic. Use it to test policies before they are
@@ -312,6 +314,24 @@ pub struct ServiceArgs {
     /// Serve node ports at the loopback addresses, too, for programs on the node
     #[arg(long, env = "LANDBRIDGE_AGENT_LOCALHOST_NODE_PORTS", help_heading = "Network")]
     pub localhost_node_ports: bool,
+}
+
+/// Settings for a node with another network.
+#[derive(Clone, Copy, Debug, clap::Args)]
+struct OtherNetworkArgs {
+    /// With false, kube-proxy runs, too. It answers load balancers, and keeps the connections that it has
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_KUBE_PROXY_REPLACEMENT",
+        action = clap::ArgAction::Set,
+        default_value_t = true,
+        value_name = "BOOL",
+        help_heading = "Network"
+    )]
+    kube_proxy_replacement: bool,
+    /// Leave pods and services to the former CNI until the node has the label landbridge.io/migrated=true
+    #[arg(long, env = "LANDBRIDGE_AGENT_MIGRATION", help_heading = "Network")]
+    migration: bool,
 }
 
 /// Settings for host policies.
@@ -504,6 +524,7 @@ enum TcMode {
 
 /// Validated settings of the agent.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct Config {
     pub cluster: ClusterName,
     pub cluster_id: ClusterId,
@@ -519,6 +540,8 @@ pub struct Config {
     /// `None` if the agent does not install the CNI plugin.
     pub(crate) cni_dirs: Option<CniDirs>,
     pub(crate) has_kube_proxy_ports: bool,
+    pub(crate) is_beside_kube_proxy: bool,
+    pub(crate) other_cni: OtherCni,
     /// Addresses for probes and metrics.
     pub status_addresses: Vec<SocketAddr>,
     /// Directory on a BPF filesystem.
@@ -585,6 +608,8 @@ impl Config {
         flag(self.routing == Routing::Direct, NodeConfig::DIRECT)
             | flag(self.masquerade, NodeConfig::MASQUERADE)
             | flag(self.services.host_sockets_only, NodeConfig::HOST_SOCKETS_ONLY)
+            | flag(self.is_beside_kube_proxy, NodeConfig::BESIDE_KUBE_PROXY)
+            | flag(self.other_cni == OtherCni::Migration, NodeConfig::MIGRATION)
     }
 }
 
@@ -628,7 +653,9 @@ impl TryFrom<Args> for Config {
             certificate_source,
             socket: args.socket,
             cni_dirs: args.places.cni_dirs(),
-            has_kube_proxy_ports: args.kube_proxy_ports,
+            has_kube_proxy_ports: args.kube_proxy_ports && args.others.kube_proxy_replacement,
+            is_beside_kube_proxy: !args.others.kube_proxy_replacement,
+            other_cni: if args.others.migration { OtherCni::Migration } else { OtherCni::None },
             state_dir: args.places.state_dir,
             status_addresses: args.status_address,
             bpf_dir: args.places.bpf_dir,

@@ -14,8 +14,8 @@ use landbridge_kvstore_schema::{
 };
 
 use crate::identities::LabelFilter;
-use crate::objects::addresses::ExternalIps;
 use crate::objects::addresses::{ClusterCidrs, is_host_address_range, is_host_range, overlap, url_host};
+use crate::objects::addresses::{ExternalIps, Ipam};
 use crate::objects::load_balancer_pool::LoadBalancerPool;
 use crate::publish::ClusterFacts;
 use crate::store::replicas::Replicas;
@@ -93,8 +93,8 @@ pub struct ServeArgs {
 
     /// IP ranges for pods, unique among connected clusters (repeatable, or separated by commas)
     ///
-    /// A Node without `spec.podCIDRs` gets a /24 of the first IPv4 range, or a /64 if all ranges are IPv6. For dual
-    /// stack, set `spec.podCIDRs`.
+    /// A Node without `spec.podCIDRs` gets a /24 of the first IPv4 range, or a /64 if all ranges are IPv6. On Kubernetes,
+    /// it gets one of each family.
     #[arg(
         long,
         alias = "pod-range",
@@ -118,6 +118,16 @@ pub struct ServeArgs {
         help_heading = "Network"
     )]
     pub service_cidr: Vec<IpPrefix>,
+    /// Where the pod CIDR of a node comes from
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_IPAM",
+        value_name = "MODE",
+        value_enum,
+        default_value_t,
+        help_heading = "Network"
+    )]
+    pub ipam: Ipam,
     /// Node ports for the services of --manifests, as --node-port-range of the agents
     #[arg(
         long,
@@ -542,7 +552,7 @@ impl TryFrom<ServeArgs> for Config {
             hubble_relay_listen: args.hubble_relay_listen,
             join_listen: args.join_listen.unwrap_or(SocketAddr::new(args.listen.ip(), JOIN_PORT)),
             status_addresses: args.status_address,
-            cidrs: ClusterCidrs { node_ports: args.node_port_range, ..cidrs },
+            cidrs: ClusterCidrs { node_ports: args.node_port_range, ipam: args.ipam, ..cidrs },
             identity_labels: LabelFilter::new(args.identity_labels.iter().map(String::as_str))
                 .context("--identity-labels")?,
             encryption: if args.encryption { EncryptionMode::On } else { EncryptionMode::Off },
@@ -611,6 +621,7 @@ mod tests {
             cluster: "paris".to_owned(),
             cluster_id: 7,
             max_clusters: 255,
+            ipam: Ipam::Kubernetes,
             node_port_range: "30000-32767".parse().unwrap(),
             data_dir: dir.join("data"),
             manifests: Some(dir.to_owned()),

@@ -92,7 +92,7 @@ impl Apiserver {
 
         reserve_kubernetes_api(&mut config).await;
         let publishing_tasks = Tasks::new();
-        let (source, kubernetes) = start_source(&config.source, publishing_tasks.stop_token()).await?;
+        let (source, kubernetes) = start_source(&config, publishing_tasks.stop_token()).await?;
         let objects = source.objects();
 
         let copies = copies(&config, kubernetes.as_ref());
@@ -465,17 +465,17 @@ fn issue_agent_certificates(
 
 /// Starts to read the cluster's objects. Returns the client of the Kubernetes API, if they come from there.
 async fn start_source(
-    source: &ObjectSource,
+    config: &Config,
     stop: CancellationToken,
 ) -> anyhow::Result<(Source, Option<kube::Client>)> {
-    match source {
+    match &config.source {
         ObjectSource::Manifests(dir) => {
             let source = Source::start(dir.clone(), stop).await;
             Ok((source.with_context(|| format!("--manifests: {}", dir.display()))?, None))
         }
         ObjectSource::Kubernetes { kubeconfig, .. } => {
             let client = connect_kubernetes(kubeconfig.as_deref()).await?;
-            Ok((Source::watch_kubernetes(client.clone(), stop), Some(client)))
+            Ok((Source::watch_kubernetes(client.clone(), config.cidrs.ipam, stop), Some(client)))
         }
     }
 }
@@ -598,7 +598,6 @@ impl Publishing {
             tasks.spawn_cancellable("status of GlobalServicePolicies", async {
                 reported.await.map(|never| match never {})
             });
-            let pods = config.cidrs.pods.clone();
             if !config.cidrs.load_balancers.ranges.is_empty() {
                 let assigner = LoadBalancerAssigner {
                     client: kubernetes.clone(),
@@ -611,7 +610,8 @@ impl Publishing {
                     assigner.run().await.map(|never| match never {})
                 });
             }
-            let assigned = assign_node_cidrs(kubernetes, source.objects(), is_publisher.clone(), pods);
+            let assigned =
+                assign_node_cidrs(kubernetes, source.objects(), is_publisher.clone(), config.cidrs.clone());
             tasks.spawn_cancellable("pod CIDRs of nodes", async {
                 assigned.await.map(|never| match never {})
             });

@@ -21,8 +21,10 @@ clustermesh:
     publicURLs: []
 
 ipam:
+  # `kubernetes`: nodes use their range in `spec.podCIDRs`, if they have one. `cluster-pool`: never. You cannot change it later
+  mode: kubernetes
   operator:
-    # IPv4 ranges for pods. Nodes use their range in `spec.podCIDRs`, or get a part of the first one.
+    # IPv4 ranges for pods. Nodes without a range get a part of the first one.
     clusterPoolIPv4PodCIDRList: []
     # The same for IPv6. A cluster needs one of the two lists, or both.
     clusterPoolIPv6PodCIDRList: []
@@ -39,15 +41,18 @@ image:
 # Secrets for the registry, such as `[{name: registry}]`
 imagePullSecrets: []
 
-# Address or name of the Kubernetes API server. Its service address works only after Landbridge has started. With
+# Address or name of the Kubernetes API server. Without kube-proxy, its service address works only after Landbridge has started. With
 # `hostIP`, each apiserver of Landbridge runs on a node of the control plane, and uses the API server there. `auto` finds the
 # address of an API server, except with `helm template`.
 k8sServiceHost: ""
 # Its port
 k8sServicePort: 6443
 
-# Landbridge always replaces kube-proxy. The value exists for users of Cilium's chart, and has to be `true`, `strict` or `probe`.
+# With false, kube-proxy may run, too. Landbridge still serves all services. `strict` and `probe` mean true
 kubeProxyReplacement: true
+migration:
+  # Run beside the former CNI, and take over the nodes that `clusterctl migrate` moves: docs/migration.md
+  enabled: false
 # `tunnel` sends packets to other nodes through VXLAN. `native` needs a network that routes pod addresses.
 routingMode: tunnel
 # UDP port of the tunnels, the same in all connected clusters. While it changes, old and new nodes do not reach each other

@@ -3,6 +3,8 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod conformance;
+mod helm;
+mod migration;
 mod pods;
 mod replacement;
 mod traffic;
@@ -52,16 +54,24 @@ fn pods_have_the_network_that_kubernetes_defines() {
 
 #[test]
 fn nodes_are_replaced_without_a_command() {
+    with_helm("replace", 7, PodNetwork::None, replacement::all_nodes_are_replaced);
+}
+
+#[test]
+fn a_running_cluster_is_migrated() {
+    with_helm("migrate", 3, PodNetwork::Reference, |cluster| migration::all_nodes_move(cluster));
+}
+
+/// Runs a test on a cluster with this number of nodes.
+fn with_helm(name: &str, nodes: u8, network: PodNetwork, test: fn(&mut Kubernetes)) {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Kubernetes, Requirement::Helm]) {
         return;
     }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let (landbridge, kubernetes) = (Programs::beside_this().unwrap(), KubernetesPrograms::find().unwrap());
-    let spec = LabSpec::new(LabName::unique("replace").unwrap()).with_clusters(1, 8, 0);
+    let spec = LabSpec::new(LabName::unique(name).unwrap()).with_clusters(1, nodes + 1, 0);
     let lab = Lab::start(spec.with_pods(PodWiring::Unwired)).unwrap();
-    replacement::all_nodes_are_replaced(
-        &mut Kubernetes::start(&lab, "a", &landbridge, &kubernetes, PodNetwork::None).unwrap(),
-    );
+    test(&mut Kubernetes::start(&lab, "a", &landbridge, &kubernetes, network).unwrap());
 }
 
 fn the_manifests_of_the_guides_are_valid(cluster: &Kubernetes) {

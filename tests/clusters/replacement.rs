@@ -2,76 +2,30 @@
 //!
 //! Node a2 stays, and has only the client. The others come and go.
 
-use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use landbridge_demo::Load;
-use landbridge_lab::requirement::helm;
-use landbridge_lab::{Kubernetes, Programs, WAIT_TIMEOUT, try_wait_until};
+use landbridge_lab::{Kubernetes, WAIT_TIMEOUT, try_wait_until};
 use serde_json::{Value, json};
 
-const NAMESPACE: &str = "--namespace=landbridge-system";
-const APISERVERS: &str = "--selector=app.kubernetes.io/name=landbridge-apiserver";
+use crate::helm::{APISERVERS, NAMESPACE, WEB, import_image, install, kubectl, logs};
+
 /// Kubernetes needs a minute to delete the pods of a deleted node, and another to update a volume.
 const TIMEOUT: Duration = Duration::from_mins(5);
-const WORKLOAD: &str = r#"
-{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 2, selector: {matchLabels: {app: web}}, template: {
-  metadata: {labels: {app: web}}, spec: {terminationGracePeriodSeconds: 4, containers: [{name: web, image: "landbridge.test/busybox:1",
-    command: [sh, -c, 'echo "{\"pod\": \"$HOSTNAME\", \"cluster\": \"a\"}" >/tmp/index.html; exec httpd -f -p 8080 -h /tmp'],
-    lifecycle: {preStop: {sleep: {seconds: 3}}}, readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 1}}],
-    topologySpreadConstraints: [{topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway,
-      labelSelector: {matchLabels: {app: web}}}]}}}}
----
-{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: 1, selector: {matchLabels: {app: web}}}}
----
-{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}}
----
+const CLIENT: &str = r#"
 {apiVersion: v1, kind: Pod, metadata: {name: client}, spec: {nodeName: a2, volumes: [{name: node, hostPath: {path: /}}],
   containers: [{name: client, image: "landbridge.test/busybox:1", volumeMounts: [{name: node, mountPath: /node, readOnly: true}]}]}}
 "#;
 
-/// Installs the chart as the dependency of another one, with values as for Cilium. Returns its notes.
-fn install(cluster: &Kubernetes) -> String {
-    let parent = tempfile::tempdir().unwrap();
-    let chart = json!({"apiVersion": "v2", "name": "platform", "version": "1.0.0"});
-    let cgroup = if Path::new("/sys/fs/cgroup/unified").exists() { "/unified" } else { "" };
-    let values = json!({"global": {"team": "platform"}, "landbridge": {
-        "cluster": {"name": "a", "id": 1},
+fn values() -> Value {
+    json!({
         "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": ["10.1.0.0/16"], "clusterPoolIPv6PodCIDRList": ["fd10:1::/32"]}},
         "k8sServiceHost": "auto",
         "kubeProxyReplacement": "strict",
         "bpf": {"masquerade": false, "lbMapMax": 131_072},
         "operator": {"replicas": 1},
         "hubble": {"ui": {"enabled": true}},
-        "cni": {"confPath": "/opt/cni/net.d"},
-        "cgroup": {"hostRoot": format!("/sys/fs/cgroup{cgroup}")},
-        "proxy": {"enabled": false},
-    }});
-    let mut helm = cluster.control_plane().command("sh").unwrap();
-    let script = format!(
-        "echo '{chart}' >Chart.yaml; echo '{values}' >values.yaml; mkdir charts; cp -rL \"$1\" charts/landbridge
-         \"$0\" install platform . {NAMESPACE} --create-namespace --render-subchart-notes --wait --timeout 5m"
-    );
-    helm.args(["-ec", &script])
-        .arg(self::helm().unwrap())
-        .arg(landbridge_demo::guides::repository().join("deploy/chart"));
-    let output = helm.current_dir(parent.path()).env("KUBECONFIG", cluster.kubeconfig()).output().unwrap();
-    assert!(output.status.success(), "{output:?}\n{}", logs(cluster));
-    String::from_utf8(output.stdout).unwrap()
-}
-
-fn kubectl(cluster: &Kubernetes, words: &str) -> String {
-    cluster
-        .kubectl(&words.split(' ').collect::<Vec<_>>())
-        .unwrap_or_else(|error| panic!("{error}\n{}", logs(cluster)))
-}
-
-fn logs(cluster: &Kubernetes) -> String {
-    let commands = [
-        &["get", "pods", "-A", "-o", "wide"][..],
-        &["logs", NAMESPACE, APISERVERS, "--prefix", "--tail=30", "--ignore-errors"],
-    ];
-    commands.map(|args| cluster.kubectl(args).unwrap_or_else(|error| error.to_string())).concat()
+    })
 }
 
 fn members(cluster: &Kubernetes) -> Value {
@@ -117,22 +71,23 @@ fn remove(cluster: &mut Kubernetes, node: &str) {
 
 fn add(cluster: &mut Kubernetes, node: &str) {
     cluster.apply(&format!("{{apiVersion: v1, kind: Node, metadata: {{name: {node}}}}}")).unwrap();
+    // As a cloud does.
+    let unavailable = r#"{"status":{"conditions":[{"type":"NetworkUnavailable","status":"True"}]}}"#;
+    kubectl(cluster, &format!("patch node {node} --subresource=status --patch={unavailable}"));
     cluster.start_node(node).unwrap();
 }
 
 pub(super) fn all_nodes_are_replaced(cluster: &mut Kubernetes) {
-    cluster
-        .import_images(&Programs::beside_this().unwrap().folder().join("../images/landbridge.tar"))
-        .unwrap();
+    import_image(cluster);
     for spare in ["a6", "a7", "a8"] {
         remove(cluster, spare);
     }
     kubectl(cluster, "taint node a2 client:NoSchedule");
-    let notes = install(cluster);
+    let notes = install(cluster, values());
     assert!(notes.contains("no effect in Landbridge: bpf.masquerade, operator\n"), "{notes}");
     let first = wait_for_members(cluster, ["a3", "a4", "a5"]);
     assert!(the_map(cluster).contains(r#""cluster":"a""#));
-    cluster.apply(WORKLOAD).unwrap();
+    cluster.apply(&[WEB, CLIENT].join("---")).unwrap();
     kubectl(cluster, "rollout status deployment/web --timeout=5m");
     cluster.wait_for("condition=Ready", &["pod/client"]).unwrap();
     let web = kubectl(cluster, "get service web -o jsonpath={.spec.clusterIP}:80");
@@ -151,7 +106,9 @@ pub(super) fn all_nodes_are_replaced(cluster: &mut Kubernetes) {
         [("a3", "a6", ["a4", "a5", "a6"]), ("a4", "a7", ["a5", "a6", "a7"]), ("a5", "a8", ["a6", "a7", "a8"])]
     {
         add(cluster, new);
-        cluster.wait_for("condition=Ready", &["node", new]).unwrap();
+        for condition in ["condition=Ready", "condition=NetworkUnavailable=False"] {
+            cluster.wait_for(condition, &["node", new]).unwrap();
+        }
         kubectl(cluster, &format!("drain {old} --ignore-daemonsets --delete-emptydir-data --timeout=5m"));
         remove(cluster, old);
         assert_eq!(wait_for_members(cluster, nodes), first);

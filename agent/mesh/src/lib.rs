@@ -55,8 +55,9 @@ pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};
 pub use mesh::{
     AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, FirstPacket,
-    HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NodeChange, Obstacle, Part, Pass, PassScope,
-    Preview, Question, SeenConnection, Sender, ServiceAddressError, Step, StepKind, UnknownPart, Way,
+    HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NodeChange, Obstacle, OtherCni, Part, Pass,
+    PassScope, Preview, Question, SeenConnection, Sender, ServiceAddressError, Step, StepKind, UnknownPart,
+    Way,
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};

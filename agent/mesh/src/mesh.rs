@@ -7,6 +7,7 @@ mod changes;
 mod encryption;
 mod faults;
 mod hosts;
+mod other_cni;
 mod pass;
 mod preview;
 mod service_address;
@@ -24,6 +25,7 @@ use landbridge_kvstore_schema::{
     NamespacedName, Node, NumericIdentity, cluster_of_config_key,
 };
 
+use crate::nodes::ipcache::Ipcache;
 use crate::nodes::numbers::NodeNumbers;
 use crate::nodes::topology::{MeshNode, Topology};
 use crate::policy::Policies;
@@ -45,6 +47,8 @@ use changes::Changes;
 pub use faults::{ClusterPart, Part, UnknownPart};
 pub use hosts::HostSettings;
 use hosts::Hosts;
+pub use other_cni::OtherCni;
+use other_cni::UnmanagedPods;
 use pass::LastPass;
 pub use preview::{ChangedVerdict, Effect, Preview, SeenConnection};
 
@@ -62,6 +66,8 @@ pub struct Mesh {
     local: LocalNode,
     limits: MapLimits,
     ports: PortSettings,
+    other_cni: OtherCni,
+    unmanaged: UnmanagedPods,
     /// Whether all keys of the store are known now.
     complete: bool,
     /// Whether all keys were known at some time.
@@ -137,6 +143,8 @@ impl Mesh {
             local,
             limits: MapLimits::NONE,
             ports: PortSettings::default(),
+            other_cni: OtherCni::None,
+            unmanaged: UnmanagedPods::default(),
             complete: false,
             was_complete: false,
             peers: BTreeMap::new(),
@@ -240,7 +248,10 @@ impl Mesh {
     /// Sets the pods of this node by address.
     pub fn set_endpoints(&mut self, endpoints: BTreeMap<IpAddr, LocalEndpoint>) {
         let endpoints = endpoints.into_iter().map(|(ip, endpoint)| (ip.to_canonical(), endpoint)).collect();
-        let before = std::mem::replace(&mut self.endpoints, endpoints);
+        let (has_served, before) = (self.serves(), std::mem::replace(&mut self.endpoints, endpoints));
+        if has_served != self.serves() {
+            self.recompute();
+        }
         if let Some(changes) = &mut self.changes {
             changes.policies = true;
             let gone = before.iter().filter(|(ip, endpoint)| self.endpoints.get(ip) != Some(endpoint));
@@ -374,6 +385,7 @@ impl Mesh {
             .chain(conflicts)
             .chain(ids)
             .chain(self.policies.problems())
+            .chain(self.problems_of_other_cni())
             .chain(self.problems_of_maps().cloned())
             .collect()
     }
@@ -529,6 +541,10 @@ impl Mesh {
         let reserved =
             ReservedPorts { ports: self.ports, topology, own: &self.node_addresses, store: &self.store };
         Services { local, topology, own, remote, reachability, quality, traffic, reserved }
+    }
+
+    fn ipcache<'a>(&'a self, topology: &'a Topology) -> Ipcache<'a> {
+        Ipcache::new(&self.local, topology, &self.numbers, self.other_cni != OtherCni::None)
     }
 
     fn service_addresses(&self) -> impl Iterator<Item = IpAddr> {

@@ -101,6 +101,13 @@ pub enum Problem {
          cluster"
     )]
     NodePortRange { port: u16, range: NodePortRange },
+    #[error("a migration is not finished, so not all policies hold: see clusterctl migrate")]
+    Migration,
+    #[error(
+        "{pods} pods were started without Landbridge, such as {example}, so no policy applies to them: delete them, then their \
+         controllers create new ones"
+    )]
+    UnmanagedPods { pods: usize, example: NamespacedName },
     /// If two services have the same address and port, the first one by name gets it.
     #[error("service {service} is not reachable at {address}, which belongs to service {holder}")]
     FrontendTaken {

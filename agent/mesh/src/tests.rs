@@ -15,6 +15,7 @@ mod map_limits;
 mod map_writes;
 mod named_ports;
 mod nodes_and_pods;
+mod other_cni;
 mod outliers;
 mod policy;
 mod policy_explanation;

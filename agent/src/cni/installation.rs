@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The configuration comes last, so that no pod starts before its policies can be enforced. Each file is replaced
-//! atomically. Both stay when the agent stops.
+//! atomically. Both stay when the agent stops. In a migration, only a moved node has the configuration.
 
 use std::fs;
 use std::io;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::json;
 use tokio::task::block_in_place;
-use tokio::time::sleep;
+use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::datapath::view::NodeView;
@@ -71,18 +71,26 @@ impl CniDirs {
                 block_in_place(|| self.install_plugin())?;
             }
             block_in_place(|| self.install_loopback())?;
-            if block_in_place(|| self.install_configuration(&agent_socket))? {
+            let takes_pods = view.status().takes_pods;
+            if takes_pods == Some(false) {
+                remove(&self.configuration.join(CONFIGURATION))?;
+            } else if takes_pods.is_some() && block_in_place(|| self.install_configuration(&agent_socket))? {
                 info!(directory = %self.configuration.display(), "installed the CNI plugin");
             }
             let first = self.first_configuration()?;
-            if first != reported && first.as_deref() != Some(CONFIGURATION) {
+            if takes_pods == Some(true) && first != reported && first.as_deref() != Some(CONFIGURATION) {
                 warn!(
                     file = first, directory = %self.configuration.display(),
                     "the container runtime uses another CNI configuration, because its name sorts first: remove it"
                 );
             }
             reported = first;
-            sleep(CHECK_INTERVAL).await;
+            let moved = async {
+                while view.status().takes_pods == takes_pods {
+                    view.status_changed().await;
+                }
+            };
+            let _ = timeout(CHECK_INTERVAL, moved).await;
         }
     }
 
@@ -94,17 +102,8 @@ impl CniDirs {
         let loopback = Some(self.plugins.join(LOOPBACK))
             .filter(|path| fs::read(path).is_ok_and(|found| found == LOOPBACK_SUBSTITUTE.as_bytes()));
         // Without the configuration, the runtime does not look for the plugin.
-        for path in
-            [self.configuration.join(CONFIGURATION), self.plugins.join(PLUGIN)].into_iter().chain(loopback)
-        {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(error).with_context(|| format!("cannot remove {}", path.display()));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
+        let paths = [self.configuration.join(CONFIGURATION), self.plugins.join(PLUGIN)];
+        paths.iter().chain(&loopback).try_for_each(|path| remove(path))
     }
 
     /// Copies the plugin, which is beside the program of the agent.
@@ -162,6 +161,14 @@ impl CniDirs {
             }
         }
         Ok(names.into_iter().min())
+    }
+}
+
+/// Removes a file, if it exists.
+fn remove(path: &Path) -> anyhow::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("cannot remove {}", path.display())),
     }
 }
 

@@ -160,6 +160,7 @@ pub(crate) struct Node {
     pub(crate) policy_audit_mode: bool,
     pub(crate) host_policies: landbridge_agent_mesh::HostSettings,
     pub(crate) ports: landbridge_agent_mesh::PortSettings,
+    pub(crate) other_cni: landbridge_agent_mesh::OtherCni,
     pub(crate) localhost_node_ports: bool,
     /// Where this agent reaches the store.
     pub(crate) store: BTreeSet<SocketAddr>,
@@ -186,6 +187,7 @@ impl Reconciler {
                 .with_limits(datapath.limits())
                 .with_store(node.store)
                 .with_ports(node.ports)
+                .with_other_cni(node.other_cni)
                 .with_link_mtu(node.network.link_mtu())
                 .with_host_settings(node.host_policies)
                 .with_slow_starts(slow_starts)
@@ -439,6 +441,7 @@ impl Reconciler {
         self.check_pod_cidr()?;
         let checked = self.endpoints.delete_without_interface(&mut self.datapath).await;
         self.update_endpoints();
+        self.is_dirty |= self.mesh.check_unmanaged_pods();
         if let Err(error) = checked {
             warn!(error = chain(&error), "endpoints not compared with interfaces");
         }
@@ -626,6 +629,11 @@ impl Reconciler {
             .collect();
         self.outputs.status.send_if_modified(|status| {
             let now = SyncStatus {
+                takes_pods: if self.progress.is_running() && !self.mesh.needs_everything() {
+                    Some(self.mesh.takes_pods())
+                } else {
+                    status.takes_pods
+                },
                 has_faults: !self.faults.is_empty(),
                 proxy: proxy_state(self.proxy.as_ref(), self.mesh.proxy_rules()),
                 synced_feeds: self.progress.synced_feeds(),

@@ -62,6 +62,8 @@ pub(crate) struct SyncStatus {
     pub(crate) endpoints: u32,
     /// Whether the last pass wrote everything.
     pub(crate) is_written: bool,
+    /// [`Mesh::takes_pods`](landbridge_agent_mesh::Mesh::takes_pods), as the maps reflect it. `None` before the first pass.
+    pub(crate) takes_pods: Option<bool>,
     /// Whether a drill injects a fault.
     pub(crate) has_faults: bool,
     pub(crate) proxy: ProxyState,

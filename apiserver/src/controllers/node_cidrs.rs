@@ -1,4 +1,6 @@
 //! Assigns pod CIDRs to nodes that have none, as on EKS, and keeps them in annotations of the nodes.
+//!
+//! Some clouds keep pods away from a new node until a CNI says that it has a network. That is done here, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -8,12 +10,13 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use landbridge_daemon::chain;
-use landbridge_kvstore_schema::{IpPrefix, ObjectName};
+use landbridge_kvstore_schema::ObjectName;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
+use crate::objects::addresses::{ClusterCidrs, Ipam};
 use crate::objects::control_plane::assign_pod_cidrs;
 use crate::objects::{LatestObjects, Objects, annotations};
 
@@ -22,7 +25,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How often nodes are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Assigns parts of `pods` to nodes while this replica is the publisher.
+/// Assigns pod CIDRs to nodes while this replica is the publisher.
 ///
 /// A node uses its CIDR once the annotation has come back from the Kubernetes API. So all replicas see the
 /// same.
@@ -33,19 +36,26 @@ pub async fn assign_node_cidrs(
     client: Client,
     objects: LatestObjects,
     mut is_publisher: watch::Receiver<bool>,
-    pods: Vec<IpPrefix>,
+    cidrs: ClusterCidrs,
 ) -> anyhow::Result<Infallible> {
     let nodes = Api::<Node>::all(client);
     let mut waiting = BTreeMap::new();
     let mut reported = Vec::new();
+    let grace = if cidrs.ipam == Ipam::Kubernetes { GRACE_PERIOD } else { Duration::ZERO };
     loop {
         is_publisher.wait_for(|is_publisher| *is_publisher).await?;
         let latest = objects.borrow().clone();
-        let overdue = latest.as_ref().map(|objects| overdue(objects, &mut waiting, Instant::now()));
+        let overdue = latest.as_ref().map(|objects| overdue(objects, &mut waiting, grace, Instant::now()));
+        if let Some(objects) =
+            latest.as_ref().filter(|_| matches!(cidrs.ipam, Ipam::Kubernetes | Ipam::ClusterPool))
+        {
+            mark_available(&nodes, objects).await;
+        }
         if let Some((objects, overdue)) = latest.zip(overdue).filter(|(_, overdue)| !overdue.is_empty()) {
-            let (assigned, problems) = assign_pod_cidrs(&objects, &pods);
+            let (assigned, problems) = assign_pod_cidrs(&objects, &cidrs);
             for (node, cidr) in assigned.into_iter().filter(|(node, _)| overdue.contains(node)) {
-                let annotations = BTreeMap::from([(annotations::POD_CIDRS, cidr.to_string())]);
+                let cidr = cidr.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+                let annotations = BTreeMap::from([(annotations::POD_CIDRS, &cidr)]);
                 let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
                 match nodes.patch(node.as_str(), &PatchParams::default(), &patch).await {
                     Ok(_) => info!(node = %node, cidr = %cidr, "assigned a pod CIDR"),
@@ -65,11 +75,24 @@ pub async fn assign_node_cidrs(
     }
 }
 
-/// Returns the nodes that had no pod CIDR for the whole [`GRACE_PERIOD`]. Updates `waiting`: the nodes
+/// Clears `NetworkUnavailable` of the nodes that have a pod CIDR. They still are not ready before their agents.
+async fn mark_available(nodes: &Api<Node>, objects: &Objects) {
+    let unavailable = objects.nodes.values().filter(|node| node.is_network_unavailable);
+    for node in unavailable.filter(|node| node.pod_cidr.is_some() || node.pod_cidr6.is_some()) {
+        let condition = json!({"type": "NetworkUnavailable", "status": "False", "reason": "LandbridgeIsUp", "message": ""});
+        let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
+        if let Err(error) = nodes.patch_status(node.name.as_str(), &PatchParams::default(), &patch).await {
+            warn!(node = %node.name, error = chain(&error), "cannot clear NetworkUnavailable");
+        }
+    }
+}
+
+/// Returns the nodes that had no pod CIDR for the time `grace`. Updates `waiting`: the nodes
 /// without one, and since when.
 fn overdue(
     objects: &Objects,
     waiting: &mut BTreeMap<ObjectName, Instant>,
+    grace: Duration,
     now: Instant,
 ) -> BTreeSet<ObjectName> {
     let has_none = |name: &ObjectName| {
@@ -79,6 +102,6 @@ fn overdue(
     for name in objects.nodes.keys().filter(|name| has_none(name)) {
         waiting.entry(name.clone()).or_insert(now);
     }
-    let overdue = waiting.iter().filter(|(_, since)| now.duration_since(**since) >= GRACE_PERIOD);
+    let overdue = waiting.iter().filter(|(_, since)| now.duration_since(**since) >= grace);
     overdue.map(|(name, _)| name.clone()).collect()
 }

@@ -35,6 +35,19 @@ pub struct ClusterCidrs {
     pub services6: Option<Ipv6Prefix>,
     pub load_balancers: LoadBalancerPool,
     pub node_ports: NodePortRange,
+    pub ipam: Ipam,
+}
+
+/// Where the pod CIDR of a node comes from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Ipam {
+    /// Its spec.podCIDRs, or --pod-cidr if it has none
+    #[default]
+    Kubernetes,
+    /// Always --pod-cidr, on Kubernetes
+    ClusterPool,
+    /// Likewise, while a former CNI still uses spec.podCIDRs
+    Migration,
 }
 
 impl ClusterCidrs {

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use landbridge_kvstore_schema::{IpPrefix, NamespacedName, ObjectName};
 
 use super::{Objects, update_all};
-use crate::objects::addresses::ClusterCidrs;
+use crate::objects::addresses::{ClusterCidrs, Ipam, overlap};
 
 pub use load_balancer_ips::{AssignedIps, LoadBalancerIps, assign as assign_load_balancer_ips};
 
@@ -41,16 +41,32 @@ pub struct Allocations {
     pub pod_cidrs: BTreeMap<ObjectName, IpPrefix>,
 }
 
-/// Assigns a pod CIDR to each node that has none. Returns these, and why other nodes get none.
+/// Assigns a pod CIDR of each family to the nodes that have none. Returns these, and why other nodes get none.
 ///
-/// For clusters with a control plane that does not assign pod CIDRs.
+/// For clusters with a control plane that does not assign pod CIDRs, or assigns those of another CNI.
 pub fn assign_pod_cidrs(
     objects: &Objects,
-    pods: &[IpPrefix],
-) -> (BTreeMap<ObjectName, IpPrefix>, Vec<String>) {
-    let mut problems = Vec::new();
-    let assigned = pod_cidrs::assign(&mut objects.clone(), &BTreeMap::new(), pods, &mut problems);
-    (assigned, problems)
+    cidrs: &ClusterCidrs,
+) -> (BTreeMap<ObjectName, Vec<IpPrefix>>, Vec<String>) {
+    let mut former =
+        objects.nodes.values().flat_map(|node| &node.ignored_cidrs).filter(|_| cidrs.ipam == Ipam::Migration);
+    if let Some(former) = former.find(|former| cidrs.pods.iter().any(|pods| overlap(pods, former))) {
+        let problem = format!(
+            "no node gets a pod CIDR, because the former CNI uses {former}; set a second range in --pod-cidr"
+        );
+        return (BTreeMap::new(), vec![problem]);
+    }
+    let assign = |pods: &[IpPrefix], problems: &mut _| {
+        pod_cidrs::assign(&mut objects.clone(), &BTreeMap::new(), pods, problems)
+    };
+    let (mut problems, ipv6): (_, Vec<_>) =
+        (Vec::new(), cidrs.pods.iter().copied().filter(|pods| pods.network().is_ipv6()).collect());
+    let (first, second) = (assign(&cidrs.pods, &mut problems), assign(&ipv6, &mut Vec::new()));
+    let both = first.into_iter().map(|(node, cidr)| {
+        let second = second.get(&node).copied().filter(|second| *second != cidr);
+        (node, [cidr].into_iter().chain(second).collect())
+    });
+    (both.collect(), problems)
 }
 
 /// The result of [`complete`].

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use landbridge_kvstore_schema::{
-    AddressType, Ipv4Prefix, Ipv6Prefix, NodeAddress, ObjectName, WIREGUARD_PORT,
+    AddressType, IpPrefix, Ipv4Prefix, Ipv6Prefix, NodeAddress, ObjectName, WIREGUARD_PORT,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,8 +18,13 @@ pub struct Node {
     pub addresses: Vec<NodeAddress>,
     /// `None` until a CIDR is assigned.
     pub pod_cidr: Option<Ipv4Prefix>,
-    /// Declared by the node, never assigned.
     pub pod_cidr6: Option<Ipv6Prefix>,
+    /// Those of its annotation, which the apiserver has assigned.
+    pub assigned_cidrs: (Option<Ipv4Prefix>, Option<Ipv6Prefix>),
+    /// Those of its `spec`, after [`Node::ignore_declared_cidrs`].
+    pub ignored_cidrs: Vec<IpPrefix>,
+    /// A cloud has set the condition `NetworkUnavailable`, so that the node gets no pods.
+    pub is_network_unavailable: bool,
     /// Changes with each boot. Empty if not known.
     pub boot_id: String,
     /// From its annotation.
@@ -36,6 +41,15 @@ impl Node {
     pub const MAX_POD_CIDR_LEN: u8 = 29;
     /// The same for IPv6. Agents need as many IPv6 addresses as IPv4 addresses.
     pub const MAX_POD_CIDR6_LEN: u8 = 125;
+
+    /// Uses only the pod CIDRs that the apiserver has assigned.
+    pub fn ignore_declared_cidrs(&mut self) {
+        if (self.pod_cidr, self.pod_cidr6) != self.assigned_cidrs {
+            self.ignored_cidrs =
+                self.pod_cidr.map(IpPrefix::V4).into_iter().chain(self.pod_cidr6.map(IpPrefix::V6)).collect();
+            (self.pod_cidr, self.pod_cidr6) = self.assigned_cidrs;
+        }
+    }
 
     /// Returns the address of the node's tunnel endpoint.
     pub fn internal_ip(&self) -> Option<IpAddr> {

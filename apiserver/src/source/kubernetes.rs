@@ -31,7 +31,8 @@ use tracing::{info, warn};
 use self::event_reporter::EventReporter;
 use self::observed_objects::ObservedObjects;
 use super::{Problems, Source};
-use crate::objects::Objects;
+use crate::objects::addresses::Ipam;
+use crate::objects::{Object, Objects};
 use crate::source::brake::PruneRequests;
 
 pub use availability::check_availability;
@@ -48,11 +49,12 @@ impl Source {
     /// Watches the objects of a Kubernetes cluster until `stop` is cancelled.
     ///
     /// It returns at once. An unavailable API is not an error but a problem.
-    pub fn watch_kubernetes(client: Client, stop: CancellationToken) -> Self {
+    pub fn watch_kubernetes(client: Client, ipam: Ipam, stop: CancellationToken) -> Self {
         let (objects, objects_receiver) = watch::channel(None);
         let (problems, problems_receiver) = watch::channel(Problems::default());
         let watcher = KubernetesWatcher {
             observed: ObservedObjects::new(),
+            ipam,
             of_crds: Vec::new(),
             objects,
             problems,
@@ -70,6 +72,7 @@ impl Source {
 /// State of the task.
 struct KubernetesWatcher {
     observed: ObservedObjects,
+    ipam: Ipam,
     of_crds: Vec<super::Problem>,
     objects: watch::Sender<Option<Arc<Objects>>>,
     problems: watch::Sender<Problems>,
@@ -99,7 +102,13 @@ impl KubernetesWatcher {
         }
     }
 
-    fn observe(&mut self, event: kinds::KindEvent) {
+    fn observe(&mut self, mut event: kinds::KindEvent) {
+        if let kinds::Change::Applied(applied) = &mut event.change
+            && let Ok(Some(Object::Node(node))) = &mut applied.object
+            && self.ipam != Ipam::Kubernetes
+        {
+            Arc::make_mut(node).ignore_declared_cidrs();
+        }
         if let Some(problem) = self.observed.apply(event, Instant::now()) {
             self.events.report(problem);
         }

@@ -32,7 +32,7 @@ pub struct Endpoint {
     pub ingress_unused_forms: KeyForms,
     /// Key forms that no rule of `egress` has.
     pub egress_unused_forms: KeyForms,
-    /// [`Endpoint::AUDIT`] and [`Endpoint::RATE_LIMITED`].
+    /// [`Endpoint::AUDIT`] and the other flags.
     pub flags: u32,
 }
 
@@ -46,6 +46,9 @@ impl Endpoint {
     pub const AUDIT: u32 = 1;
     /// The node's end of the veth pair has a queueing discipline, which packets to the pod have to pass.
     pub const RATE_LIMITED: u32 = 2;
+
+    /// Audit mode only for connections from the world. The pods of another CNI count as that if it masquerades them.
+    pub const AUDIT_WORLD: u32 = 4;
 
     /// Distinguishes this pod from earlier pods with the same address.
     ///

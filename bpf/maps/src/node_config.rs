@@ -87,6 +87,10 @@ impl NodeConfig {
     pub const MASQUERADE: u32 = 2;
     /// Socket programs select backends for the node's own sockets only. For pods, the packets are translated.
     pub const HOST_SOCKETS_ONLY: u32 = 4;
+    /// kube-proxy runs, too. It keeps the TCP connections from outside that the programs do not know.
+    pub const BESIDE_KUBE_PROXY: u32 = 8;
+    /// The node may have pods of another CNI. The network stack forwards between them and the tunnel.
+    pub const MIGRATION: u32 = 16;
     /// The kernel lets socket programs refuse a call with `EPERM` only (before Linux 5.18).
     pub const EPERM_ONLY: u32 = 1 << 31;
 

@@ -127,6 +127,24 @@ pub fn is_direct() -> bool {
     config!(flags) & NodeConfig::DIRECT != 0
 }
 
+/// See [`NodeConfig::BESIDE_KUBE_PROXY`].
+#[inline(always)]
+pub fn is_beside_kube_proxy() -> bool {
+    config!(flags) & NodeConfig::BESIDE_KUBE_PROXY != 0
+}
+
+/// See [`NodeConfig::MIGRATION`].
+#[inline(always)]
+pub fn is_migrating() -> bool {
+    config!(flags) & NodeConfig::MIGRATION != 0
+}
+
+/// The ID of the node's cluster.
+#[inline(always)]
+pub fn cluster() -> u32 {
+    config!(cluster)
+}
+
 /// Whether pod traffic that leaves the cluster is masqueraded.
 #[inline(always)]
 pub fn is_masquerading() -> bool {

@@ -107,7 +107,7 @@ fn check<T: Rules + Ipcache + Connections>(
             Decision::Allow => {}
             // A pod may always reach itself, so it may do so through a service, too.
             _ if flow.is_hairpin() => {}
-            _ if endpoint.flags & Endpoint::AUDIT != 0 => audited = ConntrackStatus::AUDITED,
+            _ if endpoint.flags & audit_flags(direction, peer) != 0 => audited = ConntrackStatus::AUDITED,
             Decision::Deny => return Err(Reason::POLICY_DENIED_BY_DENYLIST),
             Decision::NoMatch => return Err(Reason::POLICY_DENIED),
         }
@@ -138,6 +138,13 @@ fn check<T: Rules + Ipcache + Connections>(
     } else {
         Err(Reason::CONNECTION_NOT_TRACKED)
     }
+}
+
+/// The flags of an endpoint that let a denied packet pass.
+#[inline(always)]
+fn audit_flags(direction: Direction, peer: u32) -> u32 {
+    let is_from_world = matches!(direction, Direction::Ingress) && peer == identity::WORLD;
+    Endpoint::AUDIT | (Endpoint::AUDIT_WORLD * u32::from(is_from_world))
 }
 
 /// Whether a packet must not replace the entry of a translated connection. Only the packets of a pod can get an alias. Of

@@ -5,7 +5,7 @@
 //! ```
 
 mod plan;
-mod probe;
+pub(super) mod probe;
 mod workload;
 
 use std::collections::BTreeMap;
@@ -52,6 +52,11 @@ enum Command {
     /// Run the probes on the first line of the input
     #[command(hide = true)]
     Probe,
+    /// Fail unless the servers at these addresses echo a stream
+    #[command(hide = true)]
+    Reach {
+        addresses: Vec<std::net::SocketAddr>,
+    },
 }
 
 /// Check pods, services, node ports, DNS, policies, large packets and encryption, within and between clusters
@@ -120,6 +125,7 @@ impl Connectivity {
             match self.command {
                 Command::Test(test) => test.run().await,
                 Command::Serve { name } => probe::serve(name).await,
+                Command::Reach { addresses } => probe::reach(addresses).await.map(|()| ExitCode::SUCCESS),
                 Command::Probe => probe::run_input().await.map(|()| ExitCode::SUCCESS),
             }
         })

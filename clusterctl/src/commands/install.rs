@@ -10,6 +10,7 @@
 
 mod chart;
 mod facts;
+mod migrate;
 mod node_checks;
 mod objects;
 mod preflight;
@@ -34,6 +35,7 @@ use serde_json::{Value, json};
 
 use self::chart::MANAGED_BY;
 use self::facts::{Facts, OldPod, VALUES, installation_data};
+pub(crate) use self::migrate::Migrate;
 use self::objects::{Change, apply, check_kinds, delete, describe, is_kind};
 use self::rollout::{Goal, LeftOut, delete_lost_apiservers, is_stuck, wait_for};
 pub(crate) use self::uninstall::Uninstall;
@@ -45,13 +47,13 @@ use crate::runtime;
 #[derive(Args, Debug)]
 struct Target {
     /// Context of the kubeconfig [default: its current context]
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", global = true)]
     context: Option<String>,
     /// Kubeconfig [default: KUBECONFIG or ~/.kube/config]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", global = true)]
     kubeconfig: Option<PathBuf>,
     /// Namespace of Landbridge
-    #[arg(long, value_name = "NAME", default_value = "landbridge-system")]
+    #[arg(long, value_name = "NAME", default_value = "landbridge-system", global = true)]
     namespace: String,
 }
 
@@ -103,7 +105,7 @@ impl Settings {
 
 /// Install Landbridge on a Kubernetes cluster
 ///
-/// It becomes the CNI of the cluster, and replaces kube-proxy. Run the command again to finish an interrupted
+/// It becomes the CNI of the cluster, and replaces kube-proxy, or runs beside them (see `migrate`). Run the command again to finish an interrupted
 /// installation.
 ///
 /// Before it changes anything, the command looks for other CNIs, kube-proxy, versions of
@@ -202,6 +204,14 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
     }
     let values = Values::new(&[facts.values(), facts.installed_layer(), given])?;
     values.check()?;
+    if values.migration.enabled {
+        ensure!(
+            mode != Mode::Replace,
+            "--remove-others: a migration needs the former network; leave out one of both"
+        );
+        // `clusterctl migrate` replaces them.
+        facts.old_pods.clear();
+    }
     if let Some(installed) = &facts.installed {
         values.check_change(installed)?;
     }

@@ -57,3 +57,8 @@
 {{- end }}
 {{- end }}
 {{- end -}}
+
+{{- /* Whether there is no kube-proxy: true or false. */ -}}
+{{- define "landbridge.replacesKubeProxy" -}}
+{{ has .Values.kubeProxyReplacement (list true "true" "strict" "probe") }}
+{{- end -}}

@@ -1,6 +1,9 @@
 {{- if .Values.autoDirectNodeRoutes }}
 {{- fail "autoDirectNodeRoutes: Landbridge adds no routes to other nodes; use routingMode=tunnel, or let your network route the pods" }}
 {{- end }}
+{{- if and .Values.migration.enabled (or (ne .Values.ipam.mode "cluster-pool") (eq (include "landbridge.replacesKubeProxy" .) "true")) }}
+{{- fail "migration.enabled: also set kubeProxyReplacement=false, ipam.mode=cluster-pool and a second range for pods" }}
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -66,6 +69,8 @@ spec:
             - {name: LANDBRIDGE_AGENT_CNI_CONF_DIR, value: /host/cni/net.d}
             {{- if not .Values.cleanup }}
             - {name: LANDBRIDGE_AGENT_KUBE_PROXY_PORTS, value: "true"}
+            - {name: LANDBRIDGE_AGENT_KUBE_PROXY_REPLACEMENT, value: {{ include "landbridge.replacesKubeProxy" . | quote }}}
+            - {name: LANDBRIDGE_AGENT_MIGRATION, value: {{ .Values.migration.enabled | quote }}}
             - {name: LANDBRIDGE_AGENT_CLUSTER, value: {{ toJson .Values.cluster.name }}}
             - {name: LANDBRIDGE_AGENT_CLUSTER_ID, value: {{ .Values.cluster.id | quote }}}
             - {name: LANDBRIDGE_AGENT_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}

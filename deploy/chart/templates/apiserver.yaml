@@ -43,6 +43,8 @@ rules:
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies/status], verbs: [patch]}
   # The nodes of other replicas; ranges of nodes that have none, in an annotation
   - {apiGroups: [""], resources: [nodes], verbs: [get, patch]}
+  # Their condition NetworkUnavailable
+  - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
   {{- if .Values.loadBalancer.pool }}
   # Addresses of load balancers
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
@@ -150,6 +152,7 @@ spec:
             - {name: LANDBRIDGE_APISERVER_CLUSTER, value: {{ required "cluster.name: set a name" .Values.cluster.name | quote }}}
             - {name: LANDBRIDGE_APISERVER_CLUSTER_ID, value: {{ .Values.cluster.id | default "" | required "cluster.id: set an ID from 1 to 255" | quote }}}
             - {name: LANDBRIDGE_APISERVER_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}
+            - {name: LANDBRIDGE_APISERVER_IPAM, value: {{ if .Values.migration.enabled }}migration{{ else }}{{ .Values.ipam.mode }}{{ end }}}
             - name: LANDBRIDGE_APISERVER_POD_CIDR
               {{- with .Values.ipam.operator }}
               value: {{ concat .clusterPoolIPv4PodCIDRList .clusterPoolIPv6PodCIDRList | join "," | quote }}
@@ -176,6 +179,7 @@ spec:
             {{- if .Values.hubble.relay.enabled }}
             - {name: LANDBRIDGE_APISERVER_HUBBLE_RELAY_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:4245"}
             {{- end }}
+            {{- if or .Values.k8sServiceHost (eq (include "landbridge.replacesKubeProxy" .) "true") }}
             {{- if eq .Values.k8sServiceHost "hostIP" }}
             - {name: KUBERNETES_SERVICE_HOST, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- else }}
@@ -183,6 +187,7 @@ spec:
               value: {{ required "k8sServiceHost: set the address of the Kubernetes API, because there is no kube-proxy" (include "landbridge.apiHost" .) | quote }}
             {{- end }}
             - {name: KUBERNETES_SERVICE_PORT, value: {{ include "landbridge.apiPort" . | quote }}}
+            {{- end }}
             {{- with .Values.labels }}
             - {name: LANDBRIDGE_APISERVER_IDENTITY_LABELS, value: {{ quote . }}}
             {{- end }}

@@ -69,9 +69,9 @@ pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
     Affinity, BalanceAlgorithm, ClientKey, DnsPattern, DnsRule, Entity, ExternalAccess, Failover, HostPort,
     IcmpType, InvalidDnsPattern, LabelExpression, LabelKey, LabelOperator, LoadBalancing, LocalBackend,
-    LocalBackendPort, LocalPod, LocalPort, LocalService, NodePortRange, PassiveHealth, PeerReference, Policy,
-    PolicyPeer, PolicyPort, PolicyRule, PortName, RateLimits, Selector, ServiceCidrs, ServiceName,
-    TopologyHints, TrafficPolicy, count_backends, stopped_fault_key,
+    LocalBackendPort, LocalPod, LocalPort, LocalService, MIGRATED_LABEL, NodePortRange, PassiveHealth,
+    PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, RateLimits, Selector, ServiceCidrs,
+    ServiceName, TopologyHints, TrafficPolicy, count_backends, stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,

@@ -68,7 +68,10 @@ pub struct Requests {
 
 impl Requests {
     /// Reads the output of `clusterctl demo load`. Ignores the last line if it is incomplete.
-    pub(crate) fn parse(output: &str) -> anyhow::Result<Self> {
+    ///
+    /// # Errors
+    /// If it has anything else.
+    pub fn parse(output: &str) -> anyhow::Result<Self> {
         let complete = output.rsplit_once('\n').map_or("", |(complete, _)| complete);
         let parse = |line| serde_json::from_str(line).with_context(|| format!("unexpected output: {line}"));
         Ok(Self { list: complete.lines().map(parse).collect::<Result<_, _>>()? })

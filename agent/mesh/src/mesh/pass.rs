@@ -20,7 +20,7 @@ use landbridge_bpf_maps::{Address, CidrKey, Endpoint, IpcacheEntry};
 use landbridge_kvstore_schema::{HostPort, IpOrPrefix, IpPrefix, LocalService, NamespacedName};
 
 use super::{Changes, Mesh};
-use crate::nodes::ipcache::{self, Ipcache};
+use crate::nodes::ipcache;
 use crate::nodes::topology::Topology;
 use crate::services::ChangedFrontends;
 use crate::{MapContents, MapWrite, MeshNode, NodeRef, Problem};
@@ -63,9 +63,9 @@ pub enum PassScope {
 /// Results of earlier passes that later ones do not compute again.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LastPass {
-    /// See [`Ipcache::cidrs`].
+    /// See [`ipcache::Ipcache::cidrs`].
     cidr_records: BTreeMap<CidrKey, IpcacheEntry>,
-    /// See [`Ipcache::has_cidr_records`].
+    /// See [`ipcache::Ipcache::has_cidr_records`].
     has_cidr_records: bool,
     /// See [`Mesh::host_ports`].
     host_ports: Vec<(IpAddr, NamespacedName, HostPort)>,
@@ -212,8 +212,7 @@ impl Mesh {
             let address = Address::from(*ip);
             let (of_records, has_claims) = self.entry_of_records(topology, *ip);
             self.has_old_problems |= has_claims || (of_records.is_some() && endpoints.contains_key(&address));
-            let of_node =
-                Ipcache::new(&self.local, topology, &self.numbers).entry_of_node(*ip, &self.node_addresses);
+            let of_node = self.ipcache(topology).entry_of_node(*ip, &self.node_addresses);
             let entry = endpoints.get(&address).map(ipcache::local_entry).or(of_node).or(of_records);
             difference.desired.ipcache.extend(entry.map(|entry| (address, entry)));
             difference.actual.ipcache.extend(actual.ipcache.get(&address).map(|entry| (address, *entry)));
@@ -223,7 +222,7 @@ impl Mesh {
     /// Returns the entry of the ipcache that the records of an address lead to, and whether a cluster claims
     /// the address although it belongs to another.
     fn entry_of_records(&self, topology: &Topology, ip: IpAddr) -> (Option<IpcacheEntry>, bool) {
-        let ipcache = Ipcache::new(&self.local, topology, &self.numbers);
+        let ipcache = self.ipcache(topology);
         let keys = [IpOrPrefix::address(ip), IpOrPrefix::prefix(IpPrefix::host(ip))];
         let (mut found, mut has_claims) = (None, false);
         let peers =
@@ -249,7 +248,7 @@ impl Mesh {
         actual: &MapContents,
         difference: &mut Difference,
     ) -> Option<()> {
-        if !changes.services.is_empty() {
+        if !changes.services.is_empty() && self.serves() {
             let mut in_maps = std::mem::take(&mut self.services_in_maps);
             let mut slow_start = std::mem::take(&mut self.slow_start);
             let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();

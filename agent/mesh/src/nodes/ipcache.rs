@@ -9,7 +9,7 @@
 //!   has its address. Without such a node, the pod has no entry yet, because an entry without a node would
 //!   bypass the tunnel.
 //! - A pod of this node has an entry only while its interface exists, whatever its record says. Otherwise
-//!   another sender could use the address, and get the identity of the pod.
+//!   another sender could use the address, and get the identity of the pod. For the pods of another CNI, the record counts.
 //! - The pod CIDRs of other nodes have an entry with the identity "unknown pod of this cluster", for pods
 //!   whose records have not arrived yet.
 
@@ -34,6 +34,8 @@ pub(crate) struct Ipcache<'a> {
     local: &'a LocalNode,
     topology: &'a Topology,
     numbers: &'a NodeNumbers,
+    /// Whether another CNI connects pods to this node.
+    has_other_cni: bool,
     pub(crate) addresses: BTreeMap<Address, IpcacheEntry>,
     /// The entries of records about several addresses.
     pub(crate) cidrs: BTreeMap<CidrKey, IpcacheEntry>,
@@ -43,9 +45,14 @@ pub(crate) struct Ipcache<'a> {
 }
 
 impl<'a> Ipcache<'a> {
-    pub(crate) fn new(local: &'a LocalNode, topology: &'a Topology, numbers: &'a NodeNumbers) -> Self {
+    pub(crate) fn new(
+        local: &'a LocalNode,
+        topology: &'a Topology,
+        numbers: &'a NodeNumbers,
+        has_other_cni: bool,
+    ) -> Self {
         let (addresses, cidrs, problems) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-        Self { local, topology, numbers, addresses, cidrs, has_cidr_records: false, problems }
+        Self { local, topology, numbers, has_other_cni, addresses, cidrs, has_cidr_records: false, problems }
     }
 
     /// Adds the addresses of all nodes. `own` are further addresses of this node.
@@ -126,6 +133,11 @@ impl<'a> Ipcache<'a> {
         };
         let by_host = owner.host.and_then(|host| self.topology.node_at(cluster, host));
         let node = match (by_host.or(by_range), owner.host) {
+            (Some(node), _)
+                if self.has_other_cni && by_range.is_none() && self.local.is_this_node(&node.name) =>
+            {
+                Some(NodeNumber::NONE)
+            }
             // This node has no number, so that the result is `None`: its pods have entries already.
             (Some(node), _) => self.numbers.get(&node.name),
             // Without a host, the underlay routes the address.

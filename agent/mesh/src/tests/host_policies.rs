@@ -30,7 +30,7 @@ fn labelled(number: u8, role: &str) -> Record {
 }
 
 /// Follows the changes with a pass, which must lead to the same as a computation of everything.
-fn follow(mesh: &mut Mesh, maps: &mut MapContents) {
+pub(super) fn follow(mesh: &mut Mesh, maps: &mut MapContents) {
     mesh.pass(maps).writes.iter().for_each(|write| maps.apply(write));
     assert_eq!(*maps, mesh.clone().desired());
 }

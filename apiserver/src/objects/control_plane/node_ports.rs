@@ -40,7 +40,7 @@ pub(super) fn assign(
         },
     );
     update_all(&mut objects.services, |_, service| {
-        reserve_requested(service, range, &mut allocator, problems)
+        reserve_requested(service, range, &mut allocator, problems);
     });
     let mut pool = ports_in_order(range);
     for key in needed {

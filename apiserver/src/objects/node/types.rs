@@ -30,6 +30,14 @@ pub struct NodeSpec {
 pub struct NodeStatus {
     pub addresses: Option<Vec<NodeAddress>>,
     pub node_info: Option<NodeInfo>,
+    pub conditions: Option<Vec<NodeCondition>>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct NodeCondition {
+    #[serde(rename = "type")]
+    pub condition_type: Option<String>,
+    pub status: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]

@@ -2,7 +2,9 @@
 
 use std::net::SocketAddr;
 
-use landbridge_kvstore_schema::{AddressType, Family, IpPrefix, NodeAddress, Prefix, WIREGUARD_PORT};
+use landbridge_kvstore_schema::{
+    AddressType, Family, IpPrefix, Ipv4Prefix, Ipv6Prefix, NodeAddress, Prefix, WIREGUARD_PORT,
+};
 
 use super::{Node, types};
 use crate::objects::addresses::is_host_range;
@@ -13,12 +15,13 @@ impl Node {
     /// # Errors
     /// [`FieldError`] with the first invalid field.
     pub fn from_kubernetes(object: types::Node, warnings: &mut Warnings) -> Result<Option<Self>, FieldError> {
-        let mut spec = object.spec.unwrap_or_default();
-        if spec.pod_cidr.is_none() && spec.pod_cidrs.iter().flatten().next().is_none() {
-            let assigned =
-                object.metadata.annotations.as_ref().and_then(|all| all.get(annotations::POD_CIDRS));
-            spec.pod_cidrs = assigned.map(|cidrs| cidrs.split(',').map(str::to_owned).collect());
-        }
+        let assigned = object.metadata.annotations.as_ref().and_then(|all| all.get(annotations::POD_CIDRS));
+        let assigned = assigned.map(|cidrs| cidrs.split(',').map(str::to_owned).collect());
+        let assigned = types::NodeSpec { pod_cidr: None, pod_cidrs: assigned };
+        let declared = object
+            .spec
+            .filter(|spec| spec.pod_cidr.is_some() || spec.pod_cidrs.iter().flatten().next().is_some());
+        let (pod_cidr, pod_cidr6) = pod_cidrs(declared.as_ref().unwrap_or(&assigned))?;
         let status = object.status.unwrap_or_default();
         let path = FieldPath::of(&["status", "addresses"]);
         let mut addresses = Vec::new();
@@ -44,8 +47,14 @@ impl Node {
             name: object_name(&object.metadata)?,
             labels: labels(object.metadata.labels.clone())?,
             addresses,
-            pod_cidr: pod_cidr(&spec, |text| !text.contains(':'), Self::MAX_POD_CIDR_LEN)?,
-            pod_cidr6: pod_cidr(&spec, |text| text.contains(':'), Self::MAX_POD_CIDR6_LEN)?,
+            pod_cidr,
+            pod_cidr6,
+            assigned_cidrs: pod_cidrs(&assigned).unwrap_or_default(),
+            ignored_cidrs: Vec::new(),
+            is_network_unavailable: status.conditions.iter().flatten().any(|condition| {
+                (condition.condition_type.as_deref(), condition.status.as_deref())
+                    == (Some("NetworkUnavailable"), Some("True"))
+            }),
             boot_id: status.node_info.and_then(|info| info.boot_id).unwrap_or_default(),
         }))
     }
@@ -61,6 +70,11 @@ fn public_address(text: &str) -> Result<SocketAddr, FieldError> {
             ))
         },
     )
+}
+
+fn pod_cidrs(spec: &types::NodeSpec) -> Result<(Option<Ipv4Prefix>, Option<Ipv6Prefix>), FieldError> {
+    let v4 = pod_cidr(spec, |text| !text.contains(':'), Node::MAX_POD_CIDR_LEN)?;
+    Ok((v4, pod_cidr(spec, |text| text.contains(':'), Node::MAX_POD_CIDR6_LEN)?))
 }
 
 /// Returns the pod CIDR of one family, from `spec.podCIDRs` or `spec.podCIDR`.

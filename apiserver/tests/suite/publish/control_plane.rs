@@ -52,8 +52,31 @@ fn node(name: &str, pod_cidr: Option<&str>) -> Node {
         addresses: Vec::new(),
         pod_cidr: pod_cidr.map(|range| range.parse().unwrap()),
         pod_cidr6: None,
+        assigned_cidrs: (None, None),
+        ignored_cidrs: Vec::new(),
+        is_network_unavailable: false,
         boot_id: String::new(),
     }
+}
+
+#[test]
+fn a_migration_assigns_only_ranges_that_the_former_cni_does_not_use() {
+    use landbridge_apiserver::objects::addresses::Ipam;
+    let (mut objects, mut node) = (Objects::default(), node("n1", Some("10.244.1.0/24")));
+    node.ignore_declared_cidrs();
+    objects.nodes.insert(node.name.clone(), node.into());
+    let assign = |pods: &str| {
+        let pods = pods.split(',').map(|range| range.parse().unwrap()).collect();
+        let cidrs = ClusterCidrs { pods, ipam: Ipam::Migration, ..cidrs() };
+        let (assigned, problems) =
+            landbridge_apiserver::objects::control_plane::assign_pod_cidrs(&objects, &cidrs);
+        assigned.values().flatten().map(ToString::to_string).chain(problems).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(assign("10.1.0.0/16,fd10:1::/32"), "10.1.0.0/24 fd10:1::/64");
+    assert!(
+        assign("10.0.0.0/8")
+            .starts_with("no node gets a pod CIDR, because the former CNI uses 10.244.1.0/24")
+    );
 }
 
 fn cidrs() -> ClusterCidrs {

@@ -34,7 +34,11 @@ impl WatchedApi {
         api.write_kubeconfig(&kubeconfig).unwrap();
         let client = connect_kubernetes(Some(&kubeconfig)).await.unwrap();
         let stop = CancellationToken::new();
-        let source = Source::watch_kubernetes(client, stop.clone());
+        let source = Source::watch_kubernetes(
+            client,
+            landbridge_apiserver::objects::addresses::Ipam::Kubernetes,
+            stop.clone(),
+        );
         Self { api, objects: source.objects(), problems: source.problems(), source, stop }
     }
 

@@ -43,7 +43,11 @@ impl Cluster {
         api.write_kubeconfig(&kubeconfig).unwrap();
         let client = connect_kubernetes(Some(&kubeconfig)).await.unwrap();
         let stop = CancellationToken::new();
-        let source = Source::watch_kubernetes(client.clone(), stop.clone());
+        let source = Source::watch_kubernetes(
+            client.clone(),
+            landbridge_apiserver::objects::addresses::Ipam::Kubernetes,
+            stop.clone(),
+        );
         let (sender, problems) = watch::channel(Vec::new());
         let (is_publisher, receiver) = watch::channel(true);
         let assigner = LoadBalancerAssigner {

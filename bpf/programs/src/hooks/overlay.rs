@@ -6,7 +6,7 @@ use landbridge_bpf_maps::{
 };
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, icmp_error::IcmpError};
 
-use crate::config::{is_masquerading, is_of_this_node, overlay_interface};
+use crate::config::{is_masquerading, is_of_this_node, is_uplink, overlay_interface};
 use crate::packet::events::{trace, trace_arrival, trace_untracked};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
 use crate::packet::fragments::{is_copy, is_held, read_arrival_key};
@@ -22,7 +22,7 @@ use crate::packet::tunnel::{TUNNEL_KEY_SET, TunnelKey, node_underlay, set_tunnel
 use crate::services::nat::{forget_external_flow, reverse_dnat_external};
 use crate::state::masquerade::may_be_external;
 use crate::state::metrics::count;
-use crate::state::tables::{check_sender, endpoint, ipcache_entry};
+use crate::state::tables::{check_sender, endpoint, ipcache_entry, unmanaged_pod};
 
 /// Hook: packets from other nodes. Known flows take the fast path.
 #[classifier]
@@ -101,7 +101,11 @@ fn ingress(ctx: &TcContext) -> Outcome {
     let is_for_node =
         is_of_this_node(&flow.destination) || ipcache_entry(&flow.destination).identity == identity::HOST;
     if !is_for_node {
-        return dropped(Reason::UNKNOWN_TARGET);
+        if unmanaged_pod(&flow.destination).is_none() {
+            return dropped(Reason::UNKNOWN_TARGET);
+        }
+        set_host_packet(ctx).or_drop(IN)?;
+        return Ok(PASS);
     }
     trace_arrival(ctx, &flow, TracePoint::FromOverlay, IN, (claimed, identity::HOST));
     if claimed == identity::REMOTE_NODE && is_probe(&flow) {
@@ -157,6 +161,8 @@ fn egress(ctx: &TcContext) -> Outcome {
             return dropped(Reason::INVALID_SOURCE);
         }
         sender.identity
+    } else if let Some(identity) = unmanaged_pod(&flow.source).filter(|_| !is_uplink(arrival_interface(ctx))) {
+        identity
     } else if !is_of_this_node(&flow.source) && ipcache_entry(&flow.source).identity != identity::HOST {
         return dropped(Reason::INVALID_SOURCE);
     } else if arrival_interface(ctx) != 0 {

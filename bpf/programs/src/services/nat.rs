@@ -11,7 +11,7 @@ use landbridge_bpf_maps::{
 };
 use landbridge_bpf_verdict::{
     Candidates, Connections, ConntrackStatus, Flow, Fragment, Fragments, ServiceFlows,
-    conntrack::to_nanoseconds,
+    conntrack::{is_syn, to_nanoseconds},
     handshake::is_whole_syn,
     packet::protocol,
     selection::{Request, Services},
@@ -22,6 +22,7 @@ use landbridge_bpf_verdict::{
     stack::reloaded,
 };
 
+use crate::config::is_beside_kube_proxy;
 use crate::packet::answers::check_external_reply;
 use crate::packet::events::trace_translation;
 use crate::packet::rewrite::{End, rewrite, rewrite_sender};
@@ -241,7 +242,25 @@ pub extern "C" fn is_for_service_global(flow: *mut Flow, client: u32) -> u64 {
     if client.is_pod() && is_hairpin_reply(flow) {
         return u64::from(Maps.service_flow(&reply_key(flow, flow.source, client.tag())).is_some());
     }
-    is_service(&mut client.service_key(&request_key(flow, client.tag())))
+    let key = request_key(flow, client.tag());
+    if !may_be_of_kube_proxy(flow, client) {
+        return is_service(&mut client.service_key(&key));
+    }
+    // A connection stays with the one that has seen its SYN, also when the node is switched.
+    let is_known = Maps.service_flow(&key).is_some();
+    if !is_syn(flow) {
+        return is_known.into();
+    }
+    let found = is_service(&mut client.service_key(&key));
+    if found == 0 && is_known {
+        Maps.remove_service_flow(&key);
+    }
+    found
+}
+
+#[inline(always)]
+fn may_be_of_kube_proxy(flow: &Flow, client: Client) -> bool {
+    is_beside_kube_proxy() && !client.is_pod() && flow.protocol == protocol::TCP
 }
 
 /// See [`has_lost_backend`].
@@ -312,7 +331,16 @@ pub extern "C" fn find_backend_global(
     let flow_key = request_key(flow, client.tag());
     let flow_key = reloaded(&flow_key);
     let mut key = client.service_key(flow_key);
-    let Some(service) = find_called(skb, flow, client, &mut key) else { return 0 };
+    let Some(service) = find_called(skb, flow, client, &mut key) else {
+        if may_be_of_kube_proxy(flow, client)
+            && !is_syn(flow)
+            && let Some(known) = Maps.service_flow(flow_key)
+        {
+            *found = known;
+            return EXISTING;
+        }
+        return 0;
+    };
     // SAFETY: the kernel keeps the entry while the program runs.
     let (number, is_restricted) = unsafe { ((*service).service, (*service).is_restricted) };
     if is_restricted != 0 && is_allowed_source(number, &flow_key.client) == 0 {

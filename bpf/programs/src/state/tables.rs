@@ -239,6 +239,17 @@ pub fn sender_entry(address: &Address) -> IpcacheEntry {
     IpcacheEntry { identity, ..entry }
 }
 
+/// Returns the identity of a pod that another CNI has connected to this node. Not for the addresses of endpoints.
+#[inline(always)]
+pub fn unmanaged_pod(address: &Address) -> Option<u32> {
+    if !crate::config::is_migrating() {
+        return None;
+    }
+    let IpcacheEntry { identity, node } = ipcache_entry(address);
+    let is_of_cluster = landbridge_bpf_verdict::identity::cluster_of(identity, cluster_shift()) == crate::config::cluster();
+    (node == NodeNumber::NONE && identity <= identity::MAX && is_of_cluster).then_some(identity)
+}
+
 /// Whether a packet is an ICMP error about a packet to a pod or node behind a tunnel. Only that node may send
 /// such errors, and only through the tunnel.
 #[inline(always)]

@@ -119,6 +119,18 @@ fn the_status_tells_what_a_packet_is_to_its_connection() {
 }
 
 #[test]
+fn a_migration_opens_a_pod_only_for_connections_from_the_world() {
+    let pod = Endpoint { flags: Endpoint::AUDIT_WORLD, ..ENFORCED() };
+    let passes = |(from, to), direction, peer| {
+        let mut syn = packet(from, to, protocol::TCP, tcp::SYN);
+        super::admit(&Tables::default(), &pod, direction, &mut syn, peer, 0, SHIFT).is_ok()
+    };
+    assert!(passes((CLIENT, SERVER), Direction::Ingress, identity::WORLD));
+    assert!(!passes((CLIENT, SERVER), Direction::Ingress, PEERS[0].1));
+    assert!(!passes((SERVER, CLIENT), Direction::Egress, identity::WORLD));
+}
+
+#[test]
 fn audit_mode_reports_denied_packets_and_lets_them_and_their_replies_pass() {
     let mut tables = Tables::default();
     let audited = Endpoint { flags: Endpoint::AUDIT, ..ENFORCED() };

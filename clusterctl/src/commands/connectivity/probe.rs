@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::terminal::signals::Signals;
 
 /// TCP and UDP, for all pods.
-pub(super) const OPEN_PORT: u16 = 8080;
+pub(in super::super) const OPEN_PORT: u16 = 8080;
 /// TCP, for the pods that the policy selects.
 pub(super) const GUARDED_PORT: u16 = 8081;
 /// New pods, services and policies have this long to reach all nodes.
@@ -61,6 +61,17 @@ pub(super) async fn run_input() -> anyhow::Result<()> {
     let run = async |probe: &Probe| probe.run(deadline).await.err().map(|error| format!("{error:#}"));
     let errors: Vec<_> = stream::iter(&probes).map(run).buffered(AT_ONCE).collect().await;
     print_line(serde_json::to_string(&errors)?)
+}
+
+/// Runs [`Probe::Stream`] for each address.
+pub(super) async fn reach(addresses: Vec<SocketAddr>) -> anyhow::Result<()> {
+    for to in addresses {
+        Probe::Stream { to }
+            .run(Instant::now() + PATIENCE)
+            .await
+            .with_context(|| format!("cannot reach {to}"))?;
+    }
+    Ok(())
 }
 
 impl Probe {

@@ -9,7 +9,7 @@ use kube::ResourceExt;
 use landbridge_kvstore_schema::IpPrefix;
 
 use super::facts::{AGENTS, Facts, address};
-use super::values::Values;
+use super::values::{IpamMode, Values};
 
 /// Tokens are bound to nodes since this version.
 const OLDEST_KUBERNETES: (u32, u32) = (1, 30);
@@ -67,6 +67,17 @@ const OTHERS: [(&str, &str, &str); 15] = [
     ("weave-net", "Weave Net", "uninstall it as you installed it"),
 ];
 
+/// Those of [`OTHERS`] that have programs at the same hooks, or keep packets from the network stack.
+const EXCLUSIVE: [&str; 3] = ["anetd", "cilium", "ovnkube-node"];
+
+/// Whether one of [`OTHERS`] may run beside Landbridge.
+fn may_stay(daemon_set: &str, values: &Values) -> bool {
+    match daemon_set {
+        "kube-proxy" => !values.kube_proxy_replacement,
+        _ => values.migration.enabled && !EXCLUSIVE.contains(&daemon_set),
+    }
+}
+
 /// Those of [`OTHERS`] that leave nothing on the nodes that Landbridge cannot live with.
 const REMOVABLE: [&str; 3] = ["aws-node", "kindnet", "kube-proxy"];
 
@@ -104,7 +115,9 @@ pub(super) fn check_installed(facts: &Facts, namespace: &str, allows_downgrade: 
 
 /// Returns the problems that the installed values do not have. The others must not prevent an upgrade.
 pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
-    let known = Values::new(&[facts.installed_layer()]).map(|installed| problems(facts, &installed));
+    // The former CNI is removed after the migration has ended.
+    let ended = serde_json::json!({"migration": {"enabled": false}});
+    let known = Values::new(&[facts.installed_layer(), ended]).map(|installed| problems(facts, &installed));
     let known = known.unwrap_or_default();
     problems(facts, values).into_iter().filter(|problem| !known.contains(problem)).collect()
 }
@@ -126,24 +139,24 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
         ));
     }
     for (daemon_set, name, remove) in OTHERS {
-        if let Some(namespace) = facts.daemon_sets.get(daemon_set) {
-            problems.push(format!("{name} runs as DaemonSet {namespace}/{daemon_set}: {remove}"));
+        if let Some(namespace) = facts.daemon_sets.get(daemon_set).filter(|_| !may_stay(daemon_set, values)) {
+            let or = if EXCLUSIVE.contains(&daemon_set) { "" } else { "; or keep it, see docs/migration.md" };
+            problems.push(format!("{name} runs as DaemonSet {namespace}/{daemon_set}: {remove}{or}"));
         }
     }
     let has_version = |node: &Node, distribution: &str| {
         let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
         info.is_some_and(|info| info.kubelet_version.contains(distribution))
     };
-    if facts.nodes.iter().any(|node| has_version(node, "-gke.")) {
+    if values.kube_proxy_replacement && facts.nodes.iter().any(|node| has_version(node, "-gke.")) {
         problems.push(
-            "GKE runs kube-proxy as static pods, which cannot be removed: Landbridge does not support it yet"
-                .to_owned(),
+            "GKE runs kube-proxy as static pods, which cannot be removed: see docs/migration.md".to_owned(),
         );
     }
     let has_flannel = |node: &Node| {
         has_version(node, "+k3s") && node.annotations().contains_key("flannel.alpha.coreos.com/backend-type")
     };
-    if facts.nodes.iter().any(has_flannel) {
+    if !values.migration.enabled && facts.nodes.iter().any(has_flannel) {
         problems.push(
             "k3s runs Flannel: start its servers with --flannel-backend=none --disable-network-policy, then delete \
              the interface flannel.1 on all nodes"
@@ -155,7 +168,7 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
         let args = node.annotations().get("k3s.io/node-args");
         args.is_some_and(|args| args.starts_with("[\"server\"") && !args.contains("--disable-kube-proxy"))
     };
-    if facts.nodes.iter().any(has_kube_proxy) {
+    if values.kube_proxy_replacement && facts.nodes.iter().any(has_kube_proxy) {
         problems.push(
             "k3s runs kube-proxy: start its servers with --disable-kube-proxy, then restart all nodes"
                 .to_owned(),
@@ -172,7 +185,13 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
             ));
         }
     }
-    let operator = &values.ipam.operator;
+    problems.extend(range_problems(facts, values));
+    problems
+}
+
+/// Compares the ranges for pods with the nodes.
+fn range_problems(facts: &Facts, values: &Values) -> Vec<String> {
+    let (mut problems, operator) = (Vec::new(), &values.ipam.operator);
     let pods: Vec<IpPrefix> =
         operator.ipv4.iter().chain(&operator.ipv6).filter_map(|cidr| cidr.parse().ok()).collect();
     for node in &facts.nodes {
@@ -192,7 +211,13 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
         let cidrs = node.spec.as_ref()?.pod_cidrs.as_ref()?;
         Some((node.name_any(), cidrs.iter().find(is_outside)?))
     });
-    if let Some((node, cidr)) = outside {
+    let declared = facts.nodes.iter().filter_map(|node| node.spec.as_ref()?.pod_cidrs.as_ref()).flatten();
+    if let Some(cidr) =
+        facts.pod_cidrs.iter().chain(declared).find(|cidr| values.migration.enabled && !is_outside(cidr))
+    {
+        problems.push(format!("the former CNI uses {cidr}: set a second range for pods in ipam.operator"));
+    }
+    if let Some((node, cidr)) = outside.filter(|_| values.ipam.mode == IpamMode::Kubernetes) {
         problems.push(format!(
             "node {node} has the range {cidr} for its pods, which is not in the ranges of the cluster: add the range of \
              this family to ipam.operator, or other clusters will refuse the node"
@@ -257,6 +282,29 @@ mod tests {
                 "3 apiservers need as many nodes, and 1 fit: change apiserver.replicas or apiserver.nodeSelector"
             ]
         );
+    }
+
+    #[test]
+    fn a_migration_keeps_the_former_network_and_needs_a_second_range() {
+        let mut facts = facts("6.8.0", "192.0.2.1");
+        facts.daemon_sets.extend(
+            ["kube-flannel-ds", "kube-proxy"].map(|name| (name.to_owned(), "kube-system".to_owned())),
+        );
+        let mut values = values();
+        (values.migration.enabled, values.kube_proxy_replacement, values.ipam.mode) =
+            (true, false, IpamMode::ClusterPool);
+        facts.nodes[0].spec.get_or_insert_default().pod_cidrs = Some(vec!["10.1.3.0/24".to_owned()]);
+        assert_eq!(
+            problems(&facts, &values),
+            ["the former CNI uses 10.1.3.0/24: set a second range for pods in ipam.operator"]
+        );
+        values.ipam.operator.ipv4 = vec!["10.2.0.0/16".to_owned()];
+        assert_eq!(problems(&facts, &values), [""; 0]);
+        facts.installed = Some(serde_json::to_value(&values).unwrap());
+        values.migration.enabled = false;
+        assert_eq!(new_problems(&facts, &values), [""; 0]);
+        values.kube_proxy_replacement = true;
+        assert!(new_problems(&facts, &values).concat().starts_with("kube-proxy runs"));
     }
 
     #[test]

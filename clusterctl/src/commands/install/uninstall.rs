@@ -14,6 +14,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::{ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
 use kube::core::GroupVersionKind;
 use kube::{Api, Client, Error, ResourceExt};
+use landbridge_kvstore_schema::MIGRATED_LABEL;
 use landbridge_output::{Mark, print_line};
 use serde_json::json;
 
@@ -215,10 +216,12 @@ async fn delete_copies(client: &Client, namespace: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes the ranges of pod addresses from all nodes.
+/// Removes the ranges of pod addresses, and the label of a migration, from all nodes.
 async fn remove_annotations(client: &Client) -> anyhow::Result<()> {
     let nodes = Api::<Node>::all(client.clone());
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {POD_CIDRS_ANNOTATION: null}}}));
+    let patch = Patch::Merge(
+        json!({"metadata": {"annotations": {POD_CIDRS_ANNOTATION: null}, "labels": {MIGRATED_LABEL: null}}}),
+    );
     for node in nodes.list(&ListParams::default()).await.map_err(api_error)? {
         if node.annotations().contains_key(POD_CIDRS_ANNOTATION) {
             nodes.patch(&node.name_any(), &PatchParams::default(), &patch).await.map_err(api_error)?;

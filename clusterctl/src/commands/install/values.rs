@@ -30,7 +30,8 @@ pub(super) struct Values {
     #[schemars(schema_with = "port_schema")]
     pub(super) k8s_service_port: u16,
     #[schemars(schema_with = "replacement_schema")]
-    kube_proxy_replacement: bool,
+    pub(super) kube_proxy_replacement: bool,
+    pub(super) migration: Migration,
     auto_direct_node_routes: bool,
     routing_mode: RoutingMode,
     tunnel_port: u16,
@@ -74,7 +75,20 @@ pub(super) struct Values {
 const REPLACES: [&str; 3] = ["true", "strict", "probe"];
 
 fn replacement_schema(_: &mut SchemaGenerator) -> Schema {
-    json_schema!({"enum": [true, REPLACES[0], REPLACES[1], REPLACES[2]]})
+    json_schema!({"enum": [true, false, REPLACES[0], REPLACES[1], REPLACES[2], "false", "disabled"]})
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Migration {
+    pub(super) enabled: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum IpamMode {
+    Kubernetes,
+    ClusterPool,
 }
 
 fn port_schema(_: &mut SchemaGenerator) -> Schema {
@@ -186,6 +200,7 @@ enum ServiceType {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Ipam {
+    pub(super) mode: IpamMode,
     pub(super) operator: IpamOperator,
 }
 
@@ -347,10 +362,6 @@ impl Values {
         }
         ClusterName::new(name).context("cluster.name")?;
         ensure!(
-            self.kube_proxy_replacement,
-            "kubeProxyReplacement: Landbridge always replaces kube-proxy; leave this value out"
-        );
-        ensure!(
             !self.cleanup,
             "cleanup: `clusterctl uninstall` sets this value; add --set cleanup=false if it is set"
         );
@@ -397,13 +408,13 @@ impl Values {
     /// The first value that cannot change.
     pub(super) fn check_change(&self, installed: &Value) -> anyhow::Result<()> {
         let new = serde_json::to_value(self)?;
-        for value in ["/cluster/name", "/cluster/id", "/clustermesh/maxConnectedClusters"] {
+        for value in ["/cluster/name", "/cluster/id", "/clustermesh/maxConnectedClusters", "/ipam/mode"] {
             let (before, after) = (installed.pointer(value), new.pointer(value));
             let name = value.trim_start_matches('/').replace('/', ".");
             let (before, after) = (before.unwrap_or(&Value::Null), after.unwrap_or(&Value::Null));
             ensure!(
                 before.is_null() || before == after,
-                "{name} is {before} and cannot become {after}, because identities and certificates depend on it: \
+                "{name} is {before} and cannot become {after}, because addresses, identities and certificates depend on it: \
                  uninstall Landbridge first"
             );
         }
@@ -425,7 +436,8 @@ pub(super) fn normalized(mut values: Value) -> (Value, Vec<&'static str>) {
         for (name, value) in values {
             *value = match (name.as_str(), value.as_str()) {
                 ("k8sServicePort", Some(text)) => scalar(text),
-                ("kubeProxyReplacement", Some(text)) => REPLACES.contains(&text).into(),
+                ("kubeProxyReplacement", Some(text)) if REPLACES.contains(&text) => true.into(),
+                ("kubeProxyReplacement", Some("false" | "disabled")) => false.into(),
                 _ => continue,
             };
         }

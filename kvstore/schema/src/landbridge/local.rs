@@ -24,3 +24,6 @@ pub use service::{
     Affinity, LocalBackend, LocalBackendPort, LocalPort, LocalService, TopologyHints, count_backends,
 };
 pub use service_cidrs::ServiceCidrs;
+
+/// The label of a node that a migration has moved to Landbridge. Its value is `true`.
+pub const MIGRATED_LABEL: &str = "landbridge.io/migrated";

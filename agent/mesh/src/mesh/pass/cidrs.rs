@@ -23,14 +23,15 @@ impl Mesh {
         let mut cidrs = self.last_pass.cidr_records.clone();
         cidrs.extend(nodes.iter().flat_map(|(number, node)| ipcache::pod_cidrs(*number, node)));
         self.policies.cidr_identities.add_to(&mut cidrs);
-        ipcache::add_service_cidrs(&mut cidrs, &self.service_cidrs);
+        ipcache::add_service_cidrs(&mut cidrs, self.served_cidrs());
         // Nobody else answers at the other ports of an announced address.
         cidrs.extend(self.announced_keys().map(|key| (key, ipcache::UNUSED)));
         (cidrs, self.policies.cidr_identities.routers(nodes.into_iter().map(|(_, node)| node)))
     }
 
     fn announced_keys(&self) -> impl Iterator<Item = CidrKey> {
-        let announced = self.services.values().flat_map(|service| &service.external.announced);
+        let served = self.serves().then_some(&self.services).into_iter().flat_map(BTreeMap::values);
+        let announced = served.flat_map(|service| &service.external.announced);
         announced.map(|address| cidr_key(IpPrefix::host(*address)))
     }
 

@@ -15,7 +15,7 @@ use crate::nodes::topology::{MeshNode, Topology};
 use crate::policy::{EndpointRules, HOST, Policies, Subject};
 use crate::records::RemoteService;
 use crate::services::{host_ports, node_ports};
-use crate::{Mesh, Problem, ServiceSpec, policy};
+use crate::{Mesh, OtherCni, Problem, ServiceSpec, policy};
 
 impl Mesh {
     pub(super) fn node_entry(&self, node: &MeshNode) -> NodeEntry {
@@ -47,7 +47,7 @@ impl Mesh {
         topology: &Topology,
         endpoints: &BTreeMap<Address, Endpoint>,
     ) -> BTreeMap<Address, IpcacheEntry> {
-        let mut ipcache = Ipcache::new(&self.local, topology, &self.numbers);
+        let mut ipcache = self.ipcache(topology);
         ipcache.add_nodes(&self.node_addresses);
         let pods = endpoints.iter().filter(|(address, _)| **address != Endpoint::HOST_KEY);
         ipcache.addresses.extend(pods.map(|(address, pod)| (*address, ipcache::local_entry(pod))));
@@ -66,6 +66,11 @@ impl Mesh {
         &mut self,
         topology: &Topology,
     ) -> (BTreeMap<ServiceKey, ServiceSpec>, BTreeSet<SourceKey>) {
+        if !self.serves() {
+            (self.services_in_maps, self.last_pass.service_problems, self.last_pass.host_ports) =
+                Default::default();
+            return Default::default();
+        }
         let mut slow_start = std::mem::take(&mut self.slow_start);
         let remote = self.peers.iter().map(|(cluster, peer)| (cluster, &peer.records)).collect();
         let parts = self.service_parts(topology, &remote);
@@ -176,6 +181,7 @@ impl Mesh {
                 host_mac: endpoint.host_mac,
                 id: endpoint.id,
                 flags: flag(endpoint.is_audited, Endpoint::AUDIT)
+                    | flag(self.other_cni == OtherCni::Migration, Endpoint::AUDIT_WORLD)
                     | flag(endpoint.is_rate_limited, Endpoint::RATE_LIMITED),
                 ..with_rules(&endpoint.pod)?
             };

@@ -1,0 +1,79 @@
+//! A node that has another CNI, too.
+//!
+//! ```text
+//! migration:  not moved ── the node gets its label ──► moved
+//!             tunnels only                             new pods, and services
+//! ```
+//!
+//! - A node that is not moved changes nothing for its pods. It only forwards between them and the pods of moved nodes.
+//! - *Unmanaged* pods have no endpoint, so no policy applies to them. As peers, they have their identities.
+
+use std::collections::BTreeSet;
+
+use landbridge_kvstore_schema::{IpPrefix, MIGRATED_LABEL, NamespacedName};
+
+use super::Mesh;
+use crate::Problem;
+
+/// What another CNI does on the node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OtherCni {
+    #[default]
+    None,
+    /// It connects all pods until the node is moved.
+    Migration,
+}
+
+/// The unmanaged pods at the last two checks. A pod that ends has no endpoint for a moment, too.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UnmanagedPods {
+    seen: BTreeSet<NamespacedName>,
+    lasting: BTreeSet<NamespacedName>,
+}
+
+impl Mesh {
+    #[must_use]
+    pub const fn with_other_cni(mut self, other: OtherCni) -> Self {
+        self.other_cni = other;
+        self
+    }
+
+    /// Whether new pods of this node belong to Landbridge.
+    pub fn takes_pods(&self) -> bool {
+        let label = || self.own_node()?.labels.get(MIGRATED_LABEL);
+        self.other_cni != OtherCni::Migration || label().is_some_and(|value| value == "true")
+    }
+
+    /// Whether this node translates the addresses of services. Its own pods need that until the last one is gone.
+    pub(super) fn serves(&self) -> bool {
+        self.takes_pods() || !self.endpoints.is_empty()
+    }
+
+    /// The CIDRs in which only services that this node knows have addresses.
+    pub(super) fn served_cidrs(&self) -> &[IpPrefix] {
+        if self.serves() { &self.service_cidrs } else { &[] }
+    }
+
+    /// Looks for unmanaged pods; call it every few seconds. Returns whether [`Mesh::problems`] has changed.
+    pub fn check_unmanaged_pods(&mut self) -> bool {
+        let mut seen = BTreeSet::new();
+        if self.other_cni != OtherCni::None && self.takes_pods() {
+            let others =
+                self.own.ips().iter().filter(|(ip, _)| !self.endpoints.contains_key(&ip.covered().network()));
+            let is_here =
+                |pod: &NamespacedName| self.pods.get(pod).is_some_and(|pod| pod.node == self.local.node);
+            seen.extend(others.filter_map(|(_, owner)| owner.pod()).filter(is_here));
+        }
+        let lasting = &seen & &self.unmanaged.seen;
+        let has_changed = lasting != self.unmanaged.lasting;
+        self.unmanaged = UnmanagedPods { seen, lasting };
+        has_changed
+    }
+
+    pub(super) fn problems_of_other_cni(&self) -> impl Iterator<Item = Problem> {
+        let pods = &self.unmanaged.lasting;
+        let unmanaged =
+            pods.first().map(|pod| Problem::UnmanagedPods { pods: pods.len(), example: pod.clone() });
+        unmanaged.into_iter().chain((self.other_cni == OtherCni::Migration).then_some(Problem::Migration))
+    }
+}

@@ -1,0 +1,201 @@
+//! Checks a switched node with short-lived pods.
+//!
+//! ```text
+//! pod on the node ◄──► pod on another node of each network        by address, and through a service
+//! ```
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use anyhow::{Context as _, ensure};
+use futures_util::future::try_join_all;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::{Api, ResourceExt as _};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::super::rollout::{POLL_INTERVAL, is_ready, linux_nodes};
+use super::Cluster;
+use super::pods::{self, Network};
+use crate::client::kubernetes::api_error;
+use crate::commands::connectivity::probe::OPEN_PORT;
+
+/// Of all objects. Its value is the role.
+pub(super) const LABEL: &str = "landbridge.io/migration-check";
+/// The pods of a killed command end after this time.
+const POD_LIFETIME_SECONDS: u32 = 1800;
+/// An agent and its container runtime follow the label within a second or two.
+const MAX_WRONG_PODS: usize = 15;
+
+/// Waits until new pods of `node` get the network `to`. Returns what they reach, as the end of a sentence.
+pub(super) async fn run(
+    cluster: &Cluster,
+    node: &str,
+    to: Network,
+    connects: bool,
+    deadline: Instant,
+) -> anyhow::Result<String> {
+    let pods = Api::namespaced(cluster.client.clone(), &cluster.namespace);
+    let check = Check {
+        cluster,
+        pods,
+        services: Api::namespaced(cluster.client.clone(), &cluster.namespace),
+        deadline,
+    };
+    check.clean_up().await?;
+    let outcome = check.run(node, to, connects).await;
+    let cleaned = check.clean_up().await;
+    outcome.and_then(|reached| cleaned.map(|()| reached))
+}
+
+struct Check<'a> {
+    cluster: &'a Cluster,
+    pods: Api<Pod>,
+    services: Api<Service>,
+    deadline: Instant,
+}
+
+impl Check<'_> {
+    async fn run(&self, node: &str, to: Network, connects: bool) -> anyhow::Result<String> {
+        let own = self.server_in(node, to).await?;
+        if !connects {
+            return Ok(String::new());
+        }
+        let nodes = linux_nodes(&self.cluster.client).await?;
+        let others = [Network::Former, Network::Landbridge].into_iter().filter_map(|network| {
+            let other = nodes.iter().find(|other| {
+                other.name_any() != node && is_ready(other) && Network::of_node(other) == network
+            });
+            Some(other?.name_any())
+        });
+        let others: Vec<_> = others.collect();
+        let servers = try_join_all(others.iter().map(async |other| self.server(other).await)).await?;
+        let mut targets = BTreeSet::from([self.service().await?]);
+        targets.extend(servers.iter().chain([&own]).filter_map(address));
+        let mut command = vec!["reach".to_owned()];
+        command.extend(targets.iter().map(ToString::to_string));
+        let clients = others.iter().map(String::as_str).chain([node]).map(async |from| {
+            let status = self.start(from, "client", &command, pods::has_ended).await?.status.unwrap_or_default();
+            let message = || status.container_statuses.as_ref()?.first()?.state.as_ref()?.terminated.as_ref()?.message.as_deref();
+            ensure!(
+                status.phase.as_deref() == Some("Succeeded"),
+                "the check from node {from} has failed ({}): check that firewalls allow tunnelPort between all nodes",
+                message().unwrap_or("its pod has not run").trim()
+            );
+            Ok(())
+        });
+        try_join_all(clients).await?;
+        Ok(if others.is_empty() {
+            "; its pods reach each other and services".to_owned()
+        } else {
+            format!("; its pods and those of {} reach each other and services", others.join(" and "))
+        })
+    }
+
+    /// Starts servers on a node until one has an address of `network`.
+    async fn server_in(&self, node: &str, network: Network) -> anyhow::Result<Pod> {
+        for _ in 0..MAX_WRONG_PODS {
+            let server = self.server(node).await?;
+            if Network::of_address(&server, &self.cluster.ranges) == Some(network) {
+                return Ok(server);
+            }
+            self.clean_up().await?;
+        }
+        anyhow::bail!(
+            "its new pods do not get addresses of {network}: see the log of its agent, and check cni.confPath"
+        )
+    }
+
+    async fn server(&self, node: &str) -> anyhow::Result<Pod> {
+        self.start(node, "server", &["serve".to_owned(), node.to_owned()], pods::is_ready).await
+    }
+
+    /// Starts `clusterctl connectivity` in a pod, and waits for a state.
+    async fn start(
+        &self,
+        node: &str,
+        role: &str,
+        args: &[String],
+        has_state: fn(&Pod) -> bool,
+    ) -> anyhow::Result<Pod> {
+        let agent = self
+            .cluster
+            .agents
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.template.spec.as_ref())
+            .context("the agents have no pod")?;
+        let probe = (role == "server").then(|| json!({"tcpSocket": {"port": OPEN_PORT}, "periodSeconds": 1}));
+        let pod = json!({"metadata": metadata(role), "spec": {
+            "nodeName": node,
+            "tolerations": [{"operator": "Exists"}],
+            "restartPolicy": "Never",
+            "activeDeadlineSeconds": POD_LIFETIME_SECONDS,
+            "terminationGracePeriodSeconds": 1,
+            "automountServiceAccountToken": false,
+            "imagePullSecrets": agent.image_pull_secrets,
+            "securityContext": {"runAsNonRoot": true, "runAsUser": 65_534, "seccompProfile": {"type": "RuntimeDefault"}},
+            "containers": [{
+                "name": role,
+                "image": agent.containers.first().and_then(|agent| agent.image.as_ref()),
+                "imagePullPolicy": "IfNotPresent",
+                "command": ["clusterctl", "connectivity"],
+                "args": args,
+                "readinessProbe": probe,
+                "terminationMessagePolicy": "FallbackToLogsOnError",
+                "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
+            }],
+        }});
+        let mut pod = self
+            .pods
+            .create(&PostParams::default(), &serde_json::from_value(pod)?)
+            .await
+            .map_err(api_error)?;
+        while !has_state(&pod) {
+            ensure!(
+                Instant::now() < self.deadline && !pods::has_ended(&pod),
+                "no pod starts on node {node}: see kubectl get events --namespace {}",
+                self.cluster.namespace
+            );
+            sleep(POLL_INTERVAL).await;
+            pod = self.pods.get(&pod.name_any()).await.map_err(api_error)?;
+        }
+        Ok(pod)
+    }
+
+    /// Creates a service for all servers.
+    async fn service(&self) -> anyhow::Result<SocketAddr> {
+        let service = json!({"metadata": metadata("service"), "spec": {"selector": {LABEL: "server"}, "ports": [{"port": OPEN_PORT}]}});
+        let created = self
+            .services
+            .create(&PostParams::default(), &serde_json::from_value(service)?)
+            .await
+            .map_err(api_error)?;
+        let address = created.spec.and_then(|spec| spec.cluster_ip?.parse().ok());
+        Ok(SocketAddr::new(address.context("the service has no address")?, OPEN_PORT))
+    }
+
+    /// Deletes all objects, also those of an interrupted command. A pod has to end before its node is switched again.
+    async fn clean_up(&self) -> anyhow::Result<()> {
+        let (all, params) = (ListParams::default().labels(LABEL), DeleteParams::default());
+        self.services.delete_collection(&params, &all).await.map_err(api_error)?;
+        self.pods.delete_collection(&params, &all).await.map_err(api_error)?;
+        while Instant::now() < self.deadline
+            && !self.pods.list_metadata(&all).await.map_err(api_error)?.items.is_empty()
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+fn metadata(role: &str) -> Value {
+    json!({"generateName": "landbridge-migration-", "labels": {LABEL: role}})
+}
+
+/// Only the first family, because the former CNI may lack the other one.
+fn address(pod: &Pod) -> Option<SocketAddr> {
+    Some(SocketAddr::new(pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?, OPEN_PORT))
+}

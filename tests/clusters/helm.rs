@@ -1,0 +1,83 @@
+//! Installs Landbridge with the real Helm, and operates it.
+
+use std::path::Path;
+
+use landbridge_lab::requirement::helm;
+use landbridge_lab::{Kubernetes, Programs};
+use serde_json::{Value, json};
+
+pub(crate) const NAMESPACE: &str = "--namespace=landbridge-system";
+pub(crate) const APISERVERS: &str = "--selector=app.kubernetes.io/name=landbridge-apiserver";
+/// A service with two pods that end gracefully.
+pub(crate) const WEB: &str = r#"
+{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 2, selector: {matchLabels: {app: web}}, template: {
+  metadata: {labels: {app: web}}, spec: {terminationGracePeriodSeconds: 4, containers: [{name: web, image: "landbridge.test/busybox:1",
+    command: [sh, -c, 'echo "{\"pod\": \"$HOSTNAME\", \"cluster\": \"a\"}" >/tmp/index.html; exec httpd -f -p 8080 -h /tmp'],
+    lifecycle: {preStop: {sleep: {seconds: 3}}}, readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 1}}],
+    topologySpreadConstraints: [{topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway,
+      labelSelector: {matchLabels: {app: web}}}]}}}}
+---
+{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: 1, selector: {matchLabels: {app: web}}}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}}
+"#;
+
+pub(crate) fn import_image(cluster: &Kubernetes) {
+    cluster
+        .import_images(&Programs::beside_this().unwrap().folder().join("../images/landbridge.tar"))
+        .unwrap();
+}
+
+/// Installs or upgrades the chart as the dependency of another one. Returns its notes.
+pub(crate) fn install(cluster: &Kubernetes, mut values: Value) -> String {
+    let parent = tempfile::tempdir().unwrap();
+    let chart = json!({"apiVersion": "v2", "name": "platform", "version": "1.0.0"});
+    let cgroup = if Path::new("/sys/fs/cgroup/unified").exists() { "/unified" } else { "" };
+    values["cluster"] = json!({"name": "a", "id": 1});
+    values["cni"]["confPath"] = "/opt/cni/net.d".into();
+    values["cgroup"]["hostRoot"] = format!("/sys/fs/cgroup{cgroup}").into();
+    values["proxy"]["enabled"] = false.into();
+    let values = json!({"global": {"team": "platform"}, "landbridge": values});
+    let mut shell = cluster.control_plane().command("sh").unwrap();
+    let script = format!(
+        "echo '{chart}' >Chart.yaml; echo '{values}' >values.yaml; mkdir charts; cp -rL \"$1\" charts/landbridge
+         \"$0\" upgrade --install platform . {NAMESPACE} --create-namespace --render-subchart-notes --wait --timeout 5m"
+    );
+    shell
+        .args(["-ec", &script])
+        .arg(helm().unwrap())
+        .arg(landbridge_demo::guides::repository().join("deploy/chart"));
+    let output = shell.current_dir(parent.path()).env("KUBECONFIG", cluster.kubeconfig()).output().unwrap();
+    assert!(output.status.success(), "{output:?}\n{}", logs(cluster));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+pub(crate) fn kubectl(cluster: &Kubernetes, words: &str) -> String {
+    cluster
+        .kubectl(&words.split(' ').collect::<Vec<_>>())
+        .unwrap_or_else(|error| panic!("{error}\n{}", logs(cluster)))
+}
+
+/// Returns the whole output, as an error if the command fails.
+pub(crate) fn clusterctl(cluster: &Kubernetes, words: &str) -> Result<String, String> {
+    let mut command = cluster.control_plane().command(Programs::beside_this().unwrap().clusterctl()).unwrap();
+    let output = command.args(words.split(' ')).env("KUBECONFIG", cluster.kubeconfig()).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    println!("$ clusterctl {words}\n{text}");
+    if output.status.success() { Ok(text) } else { Err(text) }
+}
+
+pub(crate) fn logs(cluster: &Kubernetes) -> String {
+    let commands = [
+        &["get", "pods", "-A", "-o", "wide"][..],
+        &[
+            "logs",
+            NAMESPACE,
+            "--selector=app.kubernetes.io/part-of",
+            "--prefix",
+            "--tail=30",
+            "--ignore-errors",
+        ],
+    ];
+    commands.map(|args| cluster.kubectl(args).unwrap_or_else(|error| error.to_string())).concat()
+}
