@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use landbridge_agent_mesh::{LocalNode, NodeRef, wireguard_mtu};
+use landbridge_agent_mesh::{LocalNode, NodeRef, OtherCni, wireguard_mtu};
 use landbridge_bpf_loader::maps::{Address, MAX_UPLINKS, NodeConfig, Uplink};
 use landbridge_bpf_loader::{ConnectedSockets, Datapath, DatapathOptions, Kernel};
 use landbridge_daemon::metrics::Registry;
@@ -42,6 +42,7 @@ use crate::host::local_ports::warn_about_conflicts;
 use crate::host::netlink::{Netlink, Notifications};
 use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, Routing, Uplinks};
 use crate::host::pod_cidr::PodCidr;
+use crate::host::pod_network::PodNetwork;
 use crate::preflight;
 use crate::server::GrpcServer;
 use crate::server::node_api::{NodeService, NodeSocket};
@@ -92,8 +93,8 @@ pub struct Agent {
     apiservers_file: Option<PathBuf>,
     certificate_source: Option<CertificateSource>,
     certificate_renewal: Option<CertificateRenewal>,
-    /// With the socket of the node API, which the plugin uses.
-    cni_installation: Option<(CniDirs, PathBuf)>,
+    /// With the socket of the node API, which the plugin uses, and whether it is chained.
+    cni_installation: Option<(CniDirs, (PathBuf, bool))>,
     has_kube_proxy_ports: bool,
 }
 
@@ -168,19 +169,22 @@ impl Agent {
             if let Some(source) = &config.certificate_source {
                 source.obtain(&client).await?;
             }
-            pod_cidr(&config, &client, &state).await
+            if config.other_cni == OtherCni::Chained {
+                return chained(&uplinks, &state);
+            }
+            pod_cidr(&config, &client, &state).await.map(PodNetwork::Cidr)
         };
-        let cidr = tokio::select! {
-            cidr = joining => cidr?,
+        let pods = tokio::select! {
+            pods = joining => pods?,
             never = apiservers::follow(config.apiservers_file.as_deref(), &client) => never,
         };
 
         let network =
-            NodeNetwork::set_up(&netlink, &uplinks, cidr, (config.routing, config.ports.tunnel), config.mtu)
+            NodeNetwork::set_up(&netlink, &uplinks, pods, (config.routing, config.ports.tunnel), config.mtu)
                 .await?;
         info!(%uplinks, pod_mtu = network.pod_mtu, "node network set up");
         let mut datapath =
-            block_in_place(|| Datapath::open_growing(&datapath_options(&config, &uplinks, cidr, network)))?;
+            block_in_place(|| Datapath::open_growing(&datapath_options(&config, &uplinks, pods, network)))?;
         log_environment(&datapath, &config);
         let connected = Arc::new(datapath.take_sockets().context("the socket map is in use")?);
         let usage = datapath.take_usage().context("the usage of the maps has a reader")?;
@@ -188,7 +192,7 @@ impl Agent {
 
         let proxy = (config.proxy_folder(), config.dns_denial);
         let proxy =
-            ProxyKeeper::set_up(proxy, &netlink, &mut datapath, (network.pod_mtu, cidr.has_ipv6())).await;
+            ProxyKeeper::set_up(proxy, &netlink, &mut datapath, (network.pod_mtu, pods.has_ipv6())).await;
         let failed = |error: &_| {
             warn!(error = format!("{error:#}"), "the node cannot have a proxy, which rules for DNS need");
         };
@@ -212,7 +216,7 @@ impl Agent {
         let this_node = NodeRef { cluster: config.cluster.clone(), node: config.node.clone() };
         let (prober, health) = HealthProber::new(
             this_node.clone(),
-            cidr.of_each_family(cidr.router()),
+            pods.routers().into_iter(),
             network.pod_mtu,
             config.max_round_trip,
             probed,
@@ -228,7 +232,7 @@ impl Agent {
                 tunnel_port: config.ports.tunnel,
                 folder: config.socket.with_file_name("wireguard"),
                 mtu: wireguard_mtu(network.link_mtu()),
-                has_ipv6: cidr.has_ipv6() || uplinks.iter().any(|uplink| uplink.addresses[1].is_some()),
+                has_ipv6: pods.has_ipv6() || uplinks.iter().any(|uplink| uplink.addresses[1].is_some()),
             },
             encryption::Inputs { plans, health: health.clone(), reconciler: new_wireguard },
         )?;
@@ -238,7 +242,7 @@ impl Agent {
         let node = reconciler::Node {
             local: local_node(&config),
             datapath,
-            endpoints: EndpointTable::load(cidr, state)?,
+            endpoints: EndpointTable::load(pods, state)?,
             proxy,
             netlink,
             network,
@@ -271,11 +275,11 @@ impl Agent {
             pass_duration: register_pass_duration(&mut registry),
         };
         let reconciler = Box::pin(Reconciler::start(node, inputs, outputs)).await?;
-        info!(node = %config.node, pod_cidr = %cidr.first(), "datapath ready");
+        info!(node = %config.node, router = %pods.router(), "datapath ready");
 
-        let resolver = FlowResolver::new(view.clone(), cidr.router(), config.ports.node_ports);
+        let resolver = FlowResolver::new(view.clone(), pods.router(), config.ports.node_ports);
         let (recorder, server) =
-            grpc_server(&config, &view, faults.clone(), cidr, &connected, &mut registry).await?;
+            grpc_server(&config, &view, faults.clone(), pods, &connected, &mut registry).await?;
         let (monitor, flows, audited) =
             Monitor::new(events, resolver, recorder, config.audits_host_policies(), config.events_per_second);
         let (certificate_renewal, certificate_request) = certificate_renewal(&config, &client).unzip();
@@ -325,7 +329,7 @@ impl Agent {
             apiservers_file: config.apiservers_file,
             certificate_source: config.certificate_source,
             certificate_renewal,
-            cni_installation: config.cni_dirs.map(|dirs| (dirs, config.socket)),
+            cni_installation: config.cni_dirs.map(|dirs| (dirs, (config.socket, pods.cidr().is_none()))),
             has_kube_proxy_ports: config.has_kube_proxy_ports,
         })
     }
@@ -373,8 +377,8 @@ impl Agent {
         if let Some(handover) = self.handover {
             tasks.spawn_cancellable("handover to the proxy", async move { Ok(handover.run().await?) });
         }
-        if let Some((dirs, socket)) = self.cni_installation {
-            tasks.spawn_cancellable("CNI installation", dirs.keep_installed(socket, self.view.clone()));
+        if let Some((dirs, plugin)) = self.cni_installation {
+            tasks.spawn_cancellable("CNI installation", dirs.keep_installed(plugin, self.view.clone()));
         }
         if self.has_kube_proxy_ports {
             let ports = kube_proxy_ports::run(self.view.clone());
@@ -419,7 +423,7 @@ async fn grpc_server(
     config: &Config,
     view: &NodeView,
     faults: FaultClient,
-    pods: PodCidr,
+    pods: PodNetwork,
     connected: &Arc<ConnectedSockets>,
     registry: &mut Registry,
 ) -> anyhow::Result<(Option<FlowRecorder>, GrpcServer)> {
@@ -477,6 +481,19 @@ fn log_environment(datapath: &Datapath, config: &Config) {
     }
 }
 
+/// Returns the network of a node behind another CNI.
+fn chained(uplinks: &Uplinks, state: &StateDir) -> anyhow::Result<PodNetwork> {
+    if state.pod_cidr()?.is_some() {
+        bail!(
+            "--chained: Landbridge was the CNI of this node; drain it, and run landbridge-agent cleanup first"
+        );
+    }
+    let mut addresses = uplinks.iter().take(1).flat_map(|uplink| uplink.addresses).flatten();
+    let first =
+        addresses.next().with_context(|| format!("--chained: the uplink {uplinks} has no address"))?;
+    Ok(PodNetwork::Chained { first, second: addresses.next() })
+}
+
 /// Returns the node's `PodCIDR`: the saved one, otherwise the one in the node's record.
 async fn pod_cidr(config: &Config, client: &KvClient, state: &StateDir) -> anyhow::Result<PodCidr> {
     if let Some(cidr) = state.pod_cidr()? {
@@ -525,13 +542,13 @@ fn local_node(config: &Config) -> LocalNode {
 fn datapath_options(
     config: &Config,
     uplinks: &Uplinks,
-    cidr: PodCidr,
+    pods: PodNetwork,
     network: NodeNetwork,
 ) -> DatapathOptions {
     let address = |address: Option<IpAddr>| address.map(Address::from).unwrap_or_default();
     // `::` without an address of the family.
-    let v4 = |own| address(cidr.of_each_family(own).find(IpAddr::is_ipv4));
-    let v6 = |own| address(cidr.of_each_family(own).find(IpAddr::is_ipv6));
+    let v4 = |own: Vec<IpAddr>| address(own.into_iter().find(IpAddr::is_ipv4));
+    let v6 = |own: Vec<IpAddr>| address(own.into_iter().find(IpAddr::is_ipv6));
     let mut settings = [Uplink::NONE; MAX_UPLINKS];
     for (setting, uplink) in settings.iter_mut().zip(uplinks.iter()) {
         // The loader adds the indices of the interfaces.
@@ -544,10 +561,10 @@ fn datapath_options(
         overlay_interface: OVERLAY_INTERFACE.to_owned(),
         uplink_interfaces: uplinks.iter().map(|uplink| uplink.name.clone()).collect(),
         config: NodeConfig {
-            router: v4(cidr.router()),
-            health: v4(cidr.health()),
-            router6: v6(cidr.router()),
-            health6: v6(cidr.health()),
+            router: v4(pods.routers()),
+            health: v4(pods.health()),
+            router6: v6(pods.routers()),
+            health6: v6(pods.health()),
             uplinks: settings,
             overlay_mtu: network.overlay_mtu4,
             overlay_port: config.ports.tunnel.into(),

@@ -22,7 +22,7 @@ use crate::services::address_announcer;
 
 /// Remove the datapath, pod interfaces and agent files from this node
 ///
-/// Pods lose their network. Stop the agent first. For the CNI plugin, set both --cni flags.
+/// Pods lose their network, unless it is that of another CNI. Stop the agent first. For the CNI plugin, set both --cni flags.
 #[derive(Debug, Parser)]
 #[command(
     name = "landbridge-agent cleanup",
@@ -76,7 +76,7 @@ impl CleanupArgs {
         }
         let netlink = Netlink::connect()?;
         // Interfaces first: without its programs, an interface would let every packet through.
-        for endpoint in state.endpoints()? {
+        for endpoint in state.endpoints()?.into_iter().filter(|endpoint| endpoint.chained.is_empty()) {
             netlink.remove_link(&endpoint.host_interface).await?;
         }
         for (destination, route) in routes::read(&netlink, routes::MAIN_TABLE).await? {

@@ -9,6 +9,7 @@
 
 mod answer;
 mod attach;
+mod chained;
 mod client;
 mod detach;
 pub(crate) mod installation;
@@ -72,6 +73,9 @@ fn run(input: &[u8]) -> Result<Answer, CniError> {
         runtime.map_err(|error| CniError::new(Code::Io, "cannot start a runtime").with_source(&error))?;
     runtime.block_on(async {
         match command {
+            Command::Add if config.chained => {
+                chained::add(&config, &invocation::target(variable)?, &invocation::pod(variable)?).await
+            }
             Command::Add => {
                 attach::add(&config, &invocation::target(variable)?, &invocation::pod(variable)?).await
             }

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use clap::Parser;
 use landbridge_agent_mesh::{HostSettings, OtherCni, PortSettings};
 use landbridge_bpf_loader::maps::{Exemption, NodeConfig};
@@ -332,6 +332,11 @@ struct OtherNetworkArgs {
     /// Leave pods and services to the former CNI until the node has the label landbridge.io/migrated=true
     #[arg(long, env = "LANDBRIDGE_AGENT_MIGRATION", help_heading = "Network")]
     migration: bool,
+    /// Run behind a CNI that keeps the addresses and routes of pods, and beside kube-proxy
+    ///
+    /// It overrides --routing and --masquerade. The apiserver needs --ipam chained.
+    #[arg(long, env = "LANDBRIDGE_AGENT_CHAINED", help_heading = "Network")]
+    chained: bool,
 }
 
 /// Settings for host policies.
@@ -610,6 +615,7 @@ impl Config {
             | flag(self.services.host_sockets_only, NodeConfig::HOST_SOCKETS_ONLY)
             | flag(self.is_beside_kube_proxy, NodeConfig::BESIDE_KUBE_PROXY)
             | flag(self.other_cni == OtherCni::Migration, NodeConfig::MIGRATION)
+            | flag(self.other_cni == OtherCni::Chained, NodeConfig::CHAINED)
     }
 }
 
@@ -625,6 +631,14 @@ impl TryFrom<Args> for Config {
             masquerade.end(),
             args.node_port_range
         );
+        let OtherNetworkArgs { kube_proxy_replacement, migration, chained } = args.others;
+        let other_cni = match (migration, chained) {
+            (false, false) => OtherCni::None,
+            (true, false) => OtherCni::Migration,
+            (false, true) => OtherCni::Chained,
+            (true, true) => bail!("--chained: a migration replaces the other CNI; leave out --migration"),
+        };
+        let is_beside_kube_proxy = chained || !kube_proxy_replacement;
         let issued = args.token.map(|token| (args.certificate_url, token));
         let (certificate, key) = if issued.is_some() {
             let file = |name| Some(args.places.state_dir.join(name));
@@ -653,9 +667,9 @@ impl TryFrom<Args> for Config {
             certificate_source,
             socket: args.socket,
             cni_dirs: args.places.cni_dirs(),
-            has_kube_proxy_ports: args.kube_proxy_ports && args.others.kube_proxy_replacement,
-            is_beside_kube_proxy: !args.others.kube_proxy_replacement,
-            other_cni: if args.others.migration { OtherCni::Migration } else { OtherCni::None },
+            has_kube_proxy_ports: args.kube_proxy_ports && !is_beside_kube_proxy,
+            is_beside_kube_proxy,
+            other_cni,
             state_dir: args.places.state_dir,
             status_addresses: args.status_address,
             bpf_dir: args.places.bpf_dir,
@@ -668,9 +682,9 @@ impl TryFrom<Args> for Config {
                 TcMode::Tcx => Some(Attachment::Tcx),
                 TcMode::Clsact => Some(Attachment::Clsact),
             },
-            routing: args.routing,
+            routing: if chained { Routing::Direct } else { args.routing },
             ports: PortSettings { tunnel: args.tunnel_port.get(), node_ports: args.node_port_range },
-            masquerade: args.masquerade,
+            masquerade: args.masquerade && !chained,
             services: args.services,
             masquerade_ports: args.masquerade_ports,
             policy_audit_mode: args.policy_audit_mode,

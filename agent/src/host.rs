@@ -8,6 +8,7 @@ pub(crate) mod netlink;
 pub(crate) mod network_namespace;
 pub(crate) mod node_network;
 pub(crate) mod pod_cidr;
+pub(crate) mod pod_network;
 pub(crate) mod proxy_namespace;
 pub(crate) mod routes;
 pub(crate) mod sysctl;

@@ -64,7 +64,7 @@ use crate::flows::hubble::observer::ObserverService;
 use crate::flows::hubble::peers::PeerService;
 use crate::flows::ring::FlowRing;
 use crate::flows::traffic::{TrafficReader, TrafficService, TrafficSubscribers};
-use crate::host::pod_cidr::PodCidr;
+use crate::host::pod_network::PodNetwork;
 use crate::server::node_api::NodeSocket;
 
 /// Largest request, most of which are filters.
@@ -120,7 +120,7 @@ impl GrpcServer {
         tls: Option<TlsFiles>,
         node: NodeRef,
         (view, faults): (NodeView, FaultClient),
-        pods: PodCidr,
+        pods: PodNetwork,
         ring: watch::Receiver<FlowRing>,
         connected: Arc<ConnectedSockets>,
     ) -> anyhow::Result<Self> {
@@ -134,8 +134,10 @@ impl GrpcServer {
             }
             None => None,
         };
-        let (traffic, traffic_subscribers) =
-            TrafficReader::new(ring.clone(), node.cluster.clone(), pods.prefixes().collect());
+        let of_node = view.clone();
+        let pods =
+            Box::new(move || pods.prefixes().chain(of_node.status().chained_pods.iter().copied()).collect());
+        let (traffic, traffic_subscribers) = TrafficReader::new(ring.clone(), node.cluster.clone(), pods);
         Ok(Self {
             node: Arc::new(node),
             view,

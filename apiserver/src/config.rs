@@ -534,6 +534,10 @@ impl TryFrom<ServeArgs> for Config {
         let pool =
             LoadBalancerPool { ranges: args.load_balancer_pool, is_default: args.load_balancer_default };
         let cidrs = cluster_cidrs(args.pod_cidr, &args.service_cidr, has_control_plane, pool)?;
+        ensure!(
+            !(args.encryption && args.ipam == Ipam::Chained),
+            "--encryption: Landbridge cannot encrypt behind another CNI; leave it out"
+        );
         let config = Self {
             origin: Origin { keyspace: Keyspace::state(cluster), cluster_id },
             data_dir: args.data_dir,

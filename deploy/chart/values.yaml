@@ -158,6 +158,8 @@ dashboards:
   annotations: {}
 
 cni:
+  # `generic-veth` or `aws-cni`: run behind a CNI that keeps the addresses and routes of pods, and beside kube-proxy
+  chainingMode: none
   # Where the container runtime of the nodes looks for CNI plugins
   binPath: /opt/cni/bin
   # Where it looks for their configuration

@@ -2,6 +2,7 @@
 //! beside them.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod chaining;
 mod conformance;
 mod helm;
 mod migration;
@@ -60,6 +61,15 @@ fn nodes_are_replaced_without_a_command() {
 #[test]
 fn a_running_cluster_is_migrated() {
     with_helm("migrate", 3, PodNetwork::Reference, |cluster| migration::all_nodes_move(cluster));
+}
+
+#[test]
+fn landbridge_runs_behind_ptp() {
+    if met(&[Requirement::CniPlugins]) {
+        with_helm("chained", 2, PodNetwork::RoutedReference, |cluster| {
+            chaining::policies_and_services_work(cluster);
+        });
+    }
 }
 
 /// Runs a test on a cluster with this number of nodes.

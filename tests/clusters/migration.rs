@@ -19,7 +19,7 @@ const CLIENTS: &str = r#"
       command: [sh, -c, 'exec chroot /node /opt/landbridge/landbridge-demo load $WEB_SERVICE_HOST:80 --interval 100ms --timeout 5s
         >/log/$HOSTNAME.requests']}]}}}}
 "#;
-const ONLY_CLIENTS: &str = "
+pub(super) const ONLY_CLIENTS: &str = "
 {apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web}, spec: {podSelector: {matchLabels: {app: web}},
   ingress: [{from: [{podSelector: {matchLabels: {app: client}}}]}]}}";
 

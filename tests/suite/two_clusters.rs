@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_demo::{Load, Mesh, Requests, WEB_PORT};
 use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Deployment, Impairment, LabName, Sighting, sightings, wait_until};
+use landbridge_lab::{Deployment, Flags, Impairment, LabName, Programs, Sighting, sightings, wait_until};
 use serde_json::Value;
 
 /// "Policy denied" among Cilium's drop reasons.
@@ -20,6 +20,12 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn connected(stem: &str) -> Mesh {
     Mesh::start_connected(LabName::unique(stem).unwrap()).unwrap()
+}
+
+/// The clusters of the demo with other flags. They are not connected yet.
+pub(crate) fn start_with(stem: &str, flags: Flags<'_>) -> Mesh {
+    Mesh::start_build(LabName::unique(stem).unwrap(), None, Programs::beside_this().unwrap(), [flags; 2])
+        .unwrap()
 }
 
 /// Waits until a load has `min_requests` results since `start`, from both clusters.
@@ -44,6 +50,36 @@ fn pods_services_and_policies_work_across_clusters() {
     a_policy_denies_one_client_and_allows_the_other(&mesh);
     packets_in_the_tunnel_carry_the_identity(&mesh);
     a_policy_tells_apart_remote_pods_of_one_identity(&mesh);
+    traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
+}
+
+/// `ptp` and `host-local` give the pods their addresses, and the network routes them.
+#[test]
+fn clusters_behind_another_cni_have_services_and_policies() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::CniPlugins]) {
+        return;
+    }
+    let mut mesh = start_with("chain", Flags { agents: &["--chained"], apiservers: &["--ipam", "chained"] });
+    let router = mesh.lab.host("wan").unwrap();
+    for (cluster, nodes) in [("a", 3), ("b", 2)] {
+        for node in (1..=nodes).map(|number| mesh.lab.cluster(cluster).unwrap().node(number)) {
+            for (cidr, via) in node.pod_cidrs().iter().zip(node.underlay()) {
+                let added =
+                    router.run("ip", ["route", "add", &cidr.to_string(), "via", &via.to_string()]).unwrap();
+                assert!(added.status.success(), "{added:?}");
+            }
+        }
+    }
+    let connect = |flags: &[&str]| {
+        mesh.clusterctl(&[&["connect", "a", "b"], flags].concat()).unwrap().output().unwrap()
+    };
+    let refused = connect(&[]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("use --encryption off"), "{refused:?}");
+    let connected = connect(&["--encryption", "off"]);
+    assert!(connected.status.success(), "{connected:?}\n{}", mesh.log_tails());
+
+    both_clusters_answer_for_a_global_service(&mesh);
+    a_policy_denies_one_client_and_allows_the_other(&mesh);
     traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
 }
 

@@ -93,6 +93,8 @@ pub(super) enum Answer {
     Versions(&'static [&'static str]),
     /// The new interface, for ADD.
     Attached(Attached),
+    /// The result of the plugin before this one, for a chained ADD.
+    Previous(Value),
 }
 
 /// An interface that ADD created.
@@ -115,6 +117,7 @@ impl Answer {
             Self::Versions(supported) => {
                 json!({ "cniVersion": version, "supportedVersions": supported }).to_string()
             }
+            Self::Previous(result) => result.to_string(),
             Self::Attached(attached) => attached.result(version).to_string(),
         }
     }

@@ -69,16 +69,7 @@ async fn attach(
     let attachment = &target.attachment;
     let allocation = allocate(agent, target, pod).await?;
     let (host_mac, pod_mac) = create_interface(namespace, &attachment.interface, &allocation).await?;
-    let activation = node::ActivateEndpointRequest {
-        attachment: Some(message(attachment)),
-        pod_mac: pod_mac.to_vec(),
-        host_mac: host_mac.to_vec(),
-        network_namespace: target.namespace.to_string_lossy().into_owned(),
-        rate_limited: allocation.rate_limits.ingress > 0,
-        network: config.name.clone(),
-    };
-    let activated = agent.activate_endpoint(request(activation, STORE_TIMEOUT)).await;
-    activated.map_err(|status| refused("activate the interface", &status))?;
+    activate(agent, (config, target), (host_mac, pod_mac), allocation.rate_limits.ingress > 0).await?;
     Ok(Attached {
         host_interface: allocation.host_interface,
         host_mac,
@@ -89,18 +80,41 @@ async fn attach(
     })
 }
 
+pub(super) fn allocation_request(target: &Target, pod: &NamespacedName) -> node::AllocateEndpointRequest {
+    node::AllocateEndpointRequest {
+        attachment: Some(message(&target.attachment)),
+        namespace: pod.namespace.to_string(),
+        pod: pod.name.to_string(),
+        pod_uid: target.pod_uid.clone(),
+        ..node::AllocateEndpointRequest::default()
+    }
+}
+
+/// Returns when the policies of the pod are enforced.
+pub(super) async fn activate(
+    agent: &mut NodeClient<Channel>,
+    (config, target): (&NetworkConfig, &Target),
+    (host_mac, pod_mac): (Mac, Mac),
+    rate_limited: bool,
+) -> Result<(), CniError> {
+    let activation = node::ActivateEndpointRequest {
+        attachment: Some(message(&target.attachment)),
+        pod_mac: pod_mac.to_vec(),
+        host_mac: host_mac.to_vec(),
+        network_namespace: target.namespace.to_string_lossy().into_owned(),
+        rate_limited,
+        network: config.name.clone(),
+    };
+    let activated = agent.activate_endpoint(request(activation, STORE_TIMEOUT)).await;
+    activated.map(drop).map_err(|status| refused("activate the interface", &status))
+}
+
 async fn allocate(
     agent: &mut NodeClient<Channel>,
     target: &Target,
     pod: &NamespacedName,
 ) -> Result<Allocation, CniError> {
-    let allocation = node::AllocateEndpointRequest {
-        attachment: Some(message(&target.attachment)),
-        namespace: pod.namespace.to_string(),
-        pod: pod.name.to_string(),
-        pod_uid: target.pod_uid.clone(),
-    };
-    let answer = agent.allocate_endpoint(request(allocation, STORE_TIMEOUT)).await;
+    let answer = agent.allocate_endpoint(request(allocation_request(target, pod), STORE_TIMEOUT)).await;
     let answer = answer.map_err(|status| refused("allocate an address", &status))?.into_inner();
     let pairs = answer.addresses.iter().zip(&answer.gateways);
     let addresses: Result<Vec<(IpAddr, IpAddr)>, _> =
@@ -229,9 +243,7 @@ async fn set_up_node(
 /// # Errors
 /// [`Code::Broken`] with the difference.
 pub(super) async fn check(config: &NetworkConfig, target: &Target) -> Result<Answer, CniError> {
-    let previous = config.prev_result.as_ref().ok_or_else(|| {
-        CniError::new(Code::InvalidConfig, "CHECK needs prevResult in the network configuration")
-    })?;
+    let previous = config.previous_addresses()?;
     let namespace = ContainerNamespace::open(&target.namespace)?;
     let interface = &target.attachment.interface;
     let present = namespace.within(async |netlink| {
@@ -247,12 +259,9 @@ pub(super) async fn check(config: &NetworkConfig, target: &Target) -> Result<Ans
     if !up {
         return Err(broken(format!("interface {interface} of the container is down")));
     }
-    for wanted in &previous.ips {
-        if !addresses.iter().any(|(address, len)| format!("{address}/{len}") == wanted.address) {
-            return Err(broken(format!(
-                "interface {interface} of the container has lost {}",
-                wanted.address
-            )));
+    for wanted in previous {
+        if !addresses.iter().any(|(address, len)| format!("{address}/{len}") == wanted) {
+            return Err(broken(format!("interface {interface} of the container has lost {wanted}")));
         }
     }
     let mut agent = connect(config).await?;

@@ -7,13 +7,14 @@
 //! The configuration comes last, so that no pod starts before its policies can be enforced. Each file is replaced
 //! atomically. Both stay when the agent stops. In a migration, only a moved node has the configuration.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -38,6 +39,8 @@ const CONFIGURATION: &str = "05-landbridge.conflist";
 const EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
 /// How often the files are checked. Another installation may have removed them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Pods that start before the agent has seen the configuration of the other CNI have no policies.
+const CHAINED_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Directories of the node that its container runtime reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +56,7 @@ impl CniDirs {
     /// If a file cannot be written.
     pub(crate) async fn keep_installed(
         self,
-        agent_socket: PathBuf,
+        (agent_socket, is_chained): (PathBuf, bool),
         mut view: NodeView,
     ) -> anyhow::Result<()> {
         loop {
@@ -74,11 +77,16 @@ impl CniDirs {
             let takes_pods = view.status().takes_pods;
             if takes_pods == Some(false) {
                 remove(&self.configuration.join(CONFIGURATION))?;
-            } else if takes_pods.is_some() && block_in_place(|| self.install_configuration(&agent_socket))? {
+            } else if takes_pods.is_some()
+                && block_in_place(|| self.install_configuration(&agent_socket, is_chained))?
+            {
                 info!(directory = %self.configuration.display(), "installed the CNI plugin");
             }
             let first = self.first_configuration()?;
-            if takes_pods == Some(true) && first != reported && first.as_deref() != Some(CONFIGURATION) {
+            if takes_pods == Some(true)
+                && first != reported
+                && first.as_deref().is_some_and(|first| first < CONFIGURATION)
+            {
                 warn!(
                     file = first, directory = %self.configuration.display(),
                     "the container runtime uses another CNI configuration, because its name sorts first: remove it"
@@ -90,7 +98,7 @@ impl CniDirs {
                     view.status_changed().await;
                 }
             };
-            let _ = timeout(CHECK_INTERVAL, moved).await;
+            let _ = timeout(if is_chained { CHAINED_CHECK_INTERVAL } else { CHECK_INTERVAL }, moved).await;
         }
     }
 
@@ -124,14 +132,20 @@ impl CniDirs {
     }
 
     /// Writes the configuration if it is missing or different. Returns whether it was.
-    fn install_configuration(&self, agent_socket: &Path) -> anyhow::Result<bool> {
-        let wanted = json!({
-            // For runtimes that do not know the list below (CNI 1.1.0, "Version considerations").
-            "cniVersion": "1.0.0",
-            "cniVersions": ["1.0.0", "1.1.0"],
-            "name": "landbridge",
-            "plugins": [{ "type": PLUGIN, "agentSocket": agent_socket }],
-        });
+    fn install_configuration(&self, agent_socket: &Path, is_chained: bool) -> anyhow::Result<bool> {
+        let plugin = json!({ "type": PLUGIN, "agentSocket": agent_socket });
+        let wanted = if is_chained {
+            let Some(chain) = self.chain(plugin)? else { return Ok(false) };
+            chain
+        } else {
+            json!({
+                // For runtimes that do not know the list below (CNI 1.1.0, "Version considerations").
+                "cniVersion": "1.0.0",
+                "cniVersions": ["1.0.0", "1.1.0"],
+                "name": "landbridge",
+                "plugins": [plugin],
+            })
+        };
         let wanted = format!("{wanted:#}\n");
         let is_installed =
             fs::read(self.configuration.join(CONFIGURATION)).is_ok_and(|now| now == wanted.as_bytes());
@@ -152,15 +166,33 @@ impl CniDirs {
 
     /// Returns the file that the container runtime uses.
     fn first_configuration(&self) -> anyhow::Result<Option<String>> {
+        Ok(self.configurations()?.pop_first())
+    }
+
+    /// Returns the configuration of the other CNI, with our plugin at its end. `None` while there is no valid one.
+    fn chain(&self, mut plugin: Value) -> anyhow::Result<Option<Value>> {
+        let other = self.configurations()?.into_iter().find(|name| name.as_str() > CONFIGURATION);
+        let read =
+            |name| serde_json::from_slice::<Value>(&fs::read(self.configuration.join(name)).ok()?).ok();
+        let Some(mut list) = other.and_then(read).filter(Value::is_object) else { return Ok(None) };
+        if list["plugins"].is_null() {
+            list = json!({"cniVersion": list["cniVersion"], "name": list["name"], "plugins": [list]});
+        }
+        plugin["chained"] = true.into();
+        let is_added = list["plugins"].as_array_mut().map(|plugins| plugins.push(plugin));
+        Ok(is_added.map(|()| list))
+    }
+
+    fn configurations(&self) -> anyhow::Result<BTreeSet<String>> {
         let context = || format!("cannot list {}", self.configuration.display());
-        let mut names = Vec::new();
+        let mut names = BTreeSet::new();
         for entry in fs::read_dir(&self.configuration).with_context(context)? {
             let name = PathBuf::from(entry.with_context(context)?.file_name());
             if name.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known)) {
-                names.push(name.to_string_lossy().into_owned());
+                names.insert(name.to_string_lossy().into_owned());
             }
         }
-        Ok(names.into_iter().min())
+        Ok(names)
     }
 }
 
@@ -188,8 +220,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dirs = CniDirs { plugins: dir.path().join("bin"), configuration: dir.path().join("net.d") };
         let socket = Path::new("/run/landbridge/agent.sock");
-        assert!(dirs.install_configuration(socket).unwrap());
-        assert!(!dirs.install_configuration(socket).unwrap());
+        assert!(dirs.install_configuration(socket, false).unwrap());
+        assert!(!dirs.install_configuration(socket, false).unwrap());
         assert_eq!(dirs.first_configuration().unwrap().as_deref(), Some(CONFIGURATION));
         fs::write(dirs.configuration.join("00-other.conf"), "{}").unwrap();
         fs::write(dirs.configuration.join("00-backup.conf.old"), "{}").unwrap();
@@ -212,6 +244,28 @@ mod tests {
         for names in [&[][..], &["10-aws.conflist"], &["00-multus.conf"], &["00-other.conf", CONFIGURATION]] {
             assert_eq!(obstacle(names), None, "{names:?}");
         }
+    }
+
+    #[test]
+    fn a_chained_configuration_follows_that_of_the_other_cni() {
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = CniDirs { plugins: PathBuf::new(), configuration: dir.path().to_owned() };
+        let after = |other: &str| {
+            fs::write(dir.path().join("10-other.conf"), other).unwrap();
+            dirs.install_configuration(Path::new("socket"), true).unwrap();
+            serde_json::from_slice::<Value>(&fs::read(dir.path().join(CONFIGURATION)).ok()?).ok()
+        };
+        assert_eq!(after("{\"name\": "), None, "it is being written");
+        let ours = json!({"type": PLUGIN, "agentSocket": "socket", "chained": true});
+        let ptp = json!({"cniVersion": "0.3.1", "name": "gke", "type": "ptp"});
+        assert_eq!(
+            after(&ptp.to_string()),
+            Some(json!({"cniVersion": "0.3.1", "name": "gke", "plugins": [ptp, ours]}))
+        );
+        assert_eq!(
+            after(r#"{"plugins": [{"type": "aws-cni"}]}"#),
+            Some(json!({"plugins": [{"type": "aws-cni"}, ours]}))
+        );
     }
 
     #[test]

@@ -43,9 +43,12 @@ pub(super) struct NetworkConfig {
     pub(super) name: String,
     #[serde(default = "default_socket")]
     pub(super) agent_socket: PathBuf,
-    /// Result of ADD, for CHECK.
+    /// Whether the plugin before this one creates the interface.
     #[serde(default)]
-    pub(super) prev_result: Option<PreviousResult>,
+    pub(super) chained: bool,
+    /// The result of that plugin; for CHECK, that of ADD.
+    #[serde(default)]
+    pub(super) prev_result: Option<serde_json::Value>,
     /// Attachments in use, for GC. Runtimes send `null` if there are none.
     #[serde(default, rename = "cni.dev/valid-attachments", deserialize_with = "null_as_empty")]
     pub(super) valid_attachments: Option<Vec<ValidAttachment>>,
@@ -55,18 +58,6 @@ fn null_as_empty<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
     Option::deserialize(deserializer).map(|given| Some(given.unwrap_or_default()))
-}
-
-#[derive(Clone, Debug, Deserialize)]
-pub(super) struct PreviousResult {
-    #[serde(default)]
-    pub(super) ips: Vec<PreviousIp>,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-pub(super) struct PreviousIp {
-    /// With its prefix length.
-    pub(super) address: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -112,6 +103,14 @@ impl Command {
 }
 
 impl NetworkConfig {
+    /// Returns the addresses of `prevResult`, with their prefix lengths.
+    pub(super) fn previous_addresses(&self) -> Result<Vec<&str>, CniError> {
+        let previous = self.prev_result.as_ref().ok_or_else(|| {
+            CniError::new(Code::InvalidConfig, "this command needs prevResult in the network configuration")
+        })?;
+        Ok(previous["ips"].as_array().into_iter().flatten().filter_map(|ip| ip["address"].as_str()).collect())
+    }
+
     pub(super) fn parse(input: &[u8]) -> Result<Self, CniError> {
         let config: Self = serde_json::from_slice(input).map_err(|error| {
             CniError::new(Code::Decode, "cannot read the network configuration on stdin").with_source(&error)
@@ -259,7 +258,7 @@ mod tests {
             "prevResult":{"cniVersion":"1.1.0","ips":[{"address":"10.1.1.3/32","interface":1}]}}"#;
         let config = NetworkConfig::parse(config).unwrap();
         assert_eq!(config.agent_socket, PathBuf::from("/x"));
-        assert_eq!(config.prev_result.unwrap().ips[0].address, "10.1.1.3/32");
+        assert_eq!(config.previous_addresses().unwrap(), ["10.1.1.3/32"]);
         assert_eq!(config.valid_attachments.unwrap().len(), 1);
         let none = br#"{"cniVersion":"1.1.0","name":"n","cni.dev/valid-attachments":null}"#;
         assert_eq!(NetworkConfig::parse(none).unwrap().valid_attachments, Some(Vec::new()));

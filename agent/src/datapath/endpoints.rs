@@ -25,11 +25,11 @@ use std::sync::Arc;
 use landbridge_agent_mesh::{LocalEndpoint, Mesh};
 use landbridge_bpf_maps::Address;
 use landbridge_daemon::chain;
-use landbridge_kvstore_schema::{IpPrefix, Keyspace, LocalPod, NamespacedName};
+use landbridge_kvstore_schema::{IpPrefix, Keyspace, LocalPod};
 use tokio::task::block_in_place;
 use tracing::{info, warn};
 
-pub(crate) use self::requests::{EndpointClient, EndpointError, EndpointRequest};
+pub(crate) use self::requests::{EndpointClient, EndpointError, EndpointRequest, NewEndpoint};
 pub(crate) use self::table::{AllocateError, EndpointTable};
 
 use self::published::PublishedAddresses;
@@ -38,7 +38,7 @@ use self::table::UnknownEndpoint;
 use crate::datapath::endpoints::record::{Activation, Attachment, EndpointRecord};
 use crate::datapath::writer::DatapathWriter;
 use crate::host::netlink::Netlink;
-use crate::host::pod_cidr::PodCidr;
+use crate::host::pod_network::PodNetwork;
 use crate::host::proxy_namespace::PROXY_INTERFACE;
 
 pub(crate) struct Endpoints {
@@ -58,7 +58,7 @@ pub(crate) struct Endpoints {
 /// A request that waits for a change of the mesh or of the maps.
 enum PendingRequest {
     /// Waits until the pod has an identity.
-    Allocate { attachment: Attachment, pod: NamespacedName, uid: String, reply: Reply<Allocation> },
+    Allocate(NewEndpoint, Reply<Allocation>),
     /// Waits until the maps contain the endpoint.
     Activate { attachment: Attachment, reply: Reply<()> },
     /// Waits for the pass that deletes the endpoint from the maps.
@@ -80,7 +80,7 @@ impl Endpoints {
         datapath: &mut DatapathWriter,
     ) -> Result<Self, EndpointError> {
         let mut endpoints = Self {
-            published: PublishedAddresses::new(keyspace, table.cidr()),
+            published: PublishedAddresses::new(keyspace, table.network().cidr()),
             table,
             interfaces: BTreeMap::new(),
             pending: Vec::new(),
@@ -96,8 +96,8 @@ impl Endpoints {
         Ok(endpoints)
     }
 
-    pub(crate) fn cidr(&self) -> PodCidr {
-        self.table.cidr()
+    pub(crate) const fn network(&self) -> PodNetwork {
+        self.table.network()
     }
 
     /// Forgets the `PodCIDR` of the node, for the next agent.
@@ -142,7 +142,7 @@ impl Endpoints {
                 is_audited: self.policy_audit_mode,
                 is_rate_limited: activation.is_rate_limited,
             };
-            let addresses = self.cidr().of_each_family(record.address);
+            let addresses = record.addresses(self.network()).into_iter();
             Some(addresses.map(move |address| (address, endpoint.clone())))
         });
         activated.flatten().collect()
@@ -152,9 +152,10 @@ impl Endpoints {
     pub(crate) async fn handle(&mut self, request: EndpointRequest, datapath: &mut DatapathWriter) {
         // A reply is dropped if the caller has gone.
         match request {
-            EndpointRequest::Allocate { attachment, pod, uid, reply } => {
-                self.pending.push(PendingRequest::Allocate { attachment, pod, uid, reply });
-            }
+            EndpointRequest::Allocate(new, reply) => match self.release_predecessors(&new, datapath) {
+                Ok(()) => self.pending.push(PendingRequest::Allocate(new, reply)),
+                Err(error) => drop(reply.send(Err(error))),
+            },
             EndpointRequest::Activate { attachment, activation, reply } => {
                 match self.activate(&attachment, activation, datapath).await {
                     Ok(()) => self.pending.push(PendingRequest::Activate { attachment, reply }),
@@ -177,16 +178,16 @@ impl Endpoints {
     pub(crate) fn answer_pending(&mut self, mesh: &Mesh, datapath: &DatapathWriter) {
         for request in std::mem::take(&mut self.pending) {
             match request {
-                PendingRequest::Allocate { reply, .. } if reply.is_closed() => {}
+                PendingRequest::Allocate(_, reply) if reply.is_closed() => {}
                 PendingRequest::Activate { reply, .. } if reply.is_closed() => {}
                 // Wait for all records, because the `PodCIDR` may have changed.
-                PendingRequest::Allocate { attachment, pod, uid, reply } => {
-                    match mesh.pod(&pod).filter(|found| mesh.is_complete() && has_uid(found, &uid)) {
+                PendingRequest::Allocate(new, reply) => {
+                    match mesh.pod(&new.pod).filter(|found| mesh.is_complete() && has_uid(found, &new.uid)) {
                         Some(published) => {
                             let mtu = datapath.network().pod_mtu;
-                            drop(reply.send(self.allocate(&attachment, &pod, published, mtu)));
+                            drop(reply.send(self.allocate(new, published, mtu)));
                         }
-                        None => self.pending.push(PendingRequest::Allocate { attachment, pod, uid, reply }),
+                        None => self.pending.push(PendingRequest::Allocate(new, reply)),
                     }
                 }
                 PendingRequest::Activate { attachment, reply } => {
@@ -201,25 +202,42 @@ impl Endpoints {
         }
     }
 
+    /// Releases the endpoints whose address or interface name another CNI has given to a new pod. The agent has missed their DEL.
+    fn release_predecessors(
+        &mut self,
+        new: &NewEndpoint,
+        datapath: &mut DatapathWriter,
+    ) -> Result<(), EndpointError> {
+        let Some(chained) = &new.chained else { return Ok(()) };
+        let is_replaced = |record: &&EndpointRecord| {
+            let has_address = record.chained.iter().any(|address| chained.addresses.contains(address));
+            record.attachment != new.attachment
+                && (has_address || record.host_interface == chained.host_interface)
+        };
+        for record in self.table.iter().filter(is_replaced).cloned().collect::<Vec<_>>() {
+            self.release(&record.attachment, &record.host_interface, datapath)?;
+        }
+        Ok(())
+    }
+
     fn allocate(
         &mut self,
-        attachment: &Attachment,
-        pod: &NamespacedName,
+        NewEndpoint { attachment, pod, chained, .. }: NewEndpoint,
         published: &LocalPod,
         mtu: u32,
     ) -> Result<Allocation, EndpointError> {
         if let Some(cidr) = self.next_cidr {
             return Err(EndpointError::OldPodCidr(cidr));
         }
-        let cidr = self.cidr();
+        let network = self.network();
         // Other nodes still map a published address to the identity of the pod that had it last.
         let is_reserved = |address: IpAddr| self.published.contains(address);
         let identity = published.identity;
-        let record = self.table.allocate(attachment, pod, is_reserved)?;
+        let record = self.table.allocate(&attachment, (&pod, chained), is_reserved)?;
         info!(%pod, address = %record.address, endpoint = record.id, identity, "endpoint allocated");
         Ok(Allocation {
-            addresses: cidr.of_each_family(record.address).collect(),
-            gateways: cidr.of_each_family(cidr.router()).collect(),
+            addresses: record.addresses(network),
+            gateways: network.routers(),
             host_interface: record.host_interface.clone(),
             mtu,
             identity,
@@ -254,7 +272,9 @@ impl Endpoints {
             Some(record) => record.host_interface.clone(),
             None => attachment.host_interface(),
         };
-        self.netlink.remove_link(&host_interface).await?;
+        if self.network().cidr().is_some() {
+            self.netlink.remove_link(&host_interface).await?;
+        }
         if let Some(record) = self.release(attachment, &host_interface, datapath)? {
             info!(pod = %record.pod(), endpoint = record.id, address = %record.address, "endpoint deleted");
         }
@@ -306,7 +326,7 @@ impl Endpoints {
             let entry = datapath.maps().endpoints.get(&Address::from(address));
             entry.is_some_and(|entry| entry.id == record.id && Some(&entry.interface) == interface)
         };
-        Some(self.cidr().of_each_family(record.address).all(has_entry))
+        Some(record.addresses(self.network()).into_iter().all(has_entry))
     }
 
     /// Deletes endpoints whose interface went with the pod, without a DEL, and finds recreated interfaces.

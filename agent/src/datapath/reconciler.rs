@@ -373,7 +373,7 @@ impl Reconciler {
 
     /// Refuses new pods while the node has another `PodCIDR` than the agent uses. Returns that range.
     fn notice_pod_cidr(&mut self) -> Option<IpPrefix> {
-        let current = self.endpoints.cidr();
+        let current = self.endpoints.network().cidr()?;
         let node = self.mesh.own_node().filter(|_| self.mesh.is_complete());
         let next = node.and_then(|node| current.replacement(&node.pod_cidrs().collect::<Vec<_>>()));
         if self.endpoints.set_next_cidr(next)
@@ -408,6 +408,10 @@ impl Reconciler {
     /// Passes changed endpoints on to the mesh.
     fn update_endpoints(&mut self) {
         if let Some(endpoints) = self.endpoints.take_changes() {
+            if self.endpoints.network().cidr().is_none() {
+                let pods = endpoints.keys().copied().map(IpPrefix::host).collect();
+                self.outputs.status.send_modify(|status| status.chained_pods = pods);
+            }
             self.mesh.set_endpoints(endpoints);
             self.is_dirty = true;
         }
@@ -435,7 +439,7 @@ impl Reconciler {
     /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
     async fn audit(&mut self) -> Result<(), NetworkChanged> {
         self.datapath.check_overlay().await?;
-        self.datapath.check_kernel_parameters(self.endpoints.cidr().has_ipv6());
+        self.datapath.check_kernel_parameters(self.endpoints.network().has_ipv6());
         self.datapath.make_room_for_sockets();
         self.check_addresses().await?;
         self.check_pod_cidr()?;
@@ -461,7 +465,7 @@ impl Reconciler {
     /// # Errors
     /// [`NetworkChanged::Uplinks`] if an uplink or its address has changed.
     async fn check_addresses(&mut self) -> Result<(), NetworkChanged> {
-        let has_ipv6 = self.endpoints.cidr().has_ipv6();
+        let has_ipv6 = self.endpoints.network().has_ipv6();
         if let Some(addresses) = self.datapath.check_addresses(has_ipv6).await? {
             self.mesh.set_node_addresses(addresses);
             self.is_dirty |= self.mesh.needs_everything();
@@ -572,12 +576,13 @@ impl Reconciler {
     }
 
     fn routes_with(&self, remote_nodes: Option<&[MeshNode]>) -> RouteTable {
+        let Some(cidr) = self.endpoints.network().cidr() else { return RouteTable::new() };
         let interfaces = self.endpoints.interfaces();
         let pods = self.endpoints.iter();
         let pods = pods.filter_map(|record| Some((record.address, *interfaces.get(&record.attachment)?)));
         desired_routes(
             self.datapath.network(),
-            self.endpoints.cidr(),
+            cidr,
             pods,
             remote_nodes.map(|nodes| (nodes, self.mesh.path_mtus(), self.mesh.encryption())),
             self.inputs.announced.borrow().held.as_ref(),
@@ -604,13 +609,13 @@ impl Reconciler {
 
     /// `None` if the node has no addresses in the IP families of this one.
     fn probe_target(&self, node: &MeshNode) -> Option<(NodeRef, TargetAddresses)> {
-        let cidr = self.endpoints.cidr();
-        let usable = |all: &[IpAddr]| all.iter().copied().find(|address| cidr.has_family_of(*address));
+        let network = self.endpoints.network();
+        let usable = |all: &[IpAddr]| all.iter().copied().find(|address| network.has_family_of(*address));
         Some((
             node.name.clone(),
             TargetAddresses {
                 health: usable(&node.health)?,
-                router: usable(&node.routers)?,
+                router: usable(&node.routers).or_else(|| usable(&node.health))?,
                 packet_len: self.mesh.encryption().mtu(node),
             },
         ))
@@ -634,6 +639,7 @@ impl Reconciler {
                 } else {
                     status.takes_pods
                 },
+                chained_pods: Arc::clone(&status.chained_pods),
                 has_faults: !self.faults.is_empty(),
                 proxy: proxy_state(self.proxy.as_ref(), self.mesh.proxy_rules()),
                 synced_feeds: self.progress.synced_feeds(),

@@ -64,6 +64,8 @@ pub(crate) struct SyncStatus {
     pub(crate) is_written: bool,
     /// [`Mesh::takes_pods`](landbridge_agent_mesh::Mesh::takes_pods), as the maps reflect it. `None` before the first pass.
     pub(crate) takes_pods: Option<bool>,
+    /// The addresses that another CNI has given to endpoints.
+    pub(crate) chained_pods: Arc<[landbridge_kvstore_schema::IpPrefix]>,
     /// Whether a drill injects a fault.
     pub(crate) has_faults: bool,
     pub(crate) proxy: ProxyState,

@@ -59,12 +59,14 @@ struct Subscription {
     next: broadcast::Receiver<Arc<WatchResponse>>,
 }
 
+/// Returns the present ranges of the node's pods.
+type LocalPods = Box<dyn Fn() -> Vec<IpPrefix> + Send + Sync>;
+
 /// Counts the flows in the ring while there are clients.
 pub(crate) struct TrafficReader {
     ring: watch::Receiver<FlowRing>,
     cluster: ClusterName,
-    /// Ranges of the node's pods.
-    pods: Vec<IpPrefix>,
+    pods: LocalPods,
     subscribers: mpsc::Receiver<Subscriber>,
     responses: broadcast::Sender<Arc<WatchResponse>>,
     /// `None` without clients.
@@ -98,7 +100,7 @@ impl TrafficReader {
     pub(crate) fn new(
         ring: watch::Receiver<FlowRing>,
         cluster: ClusterName,
-        pods: Vec<IpPrefix>,
+        pods: LocalPods,
     ) -> (Self, TrafficSubscribers) {
         let (sender, subscribers) = mpsc::channel(WAITING_LEN);
         let (responses, _) = broadcast::channel(QUEUE_LEN);
@@ -152,7 +154,7 @@ impl TrafficReader {
         self.current = Some(CurrentInterval {
             position,
             end: begin + INTERVAL,
-            counter: TrafficCounter::new(self.cluster.clone(), self.pods.clone()),
+            counter: TrafficCounter::new(self.cluster.clone(), (self.pods)()),
             past: VecDeque::new(),
             complete_since: first.filter(|_| !is_complete).unwrap_or(begin),
             used_at: Instant::now(),
@@ -163,6 +165,7 @@ impl TrafficReader {
     /// Counts new flows, and sends a response at the end of each interval.
     async fn read(&mut self, now: SystemTime) {
         let Some(current) = &mut self.current else { return };
+        current.counter.pods = (self.pods)();
         loop {
             let chunk = self.ring.borrow().read(current.position..u64::MAX);
             current.position = chunk.end;
@@ -315,7 +318,7 @@ mod tests {
                     ring.push(connection(now - Duration::from_secs(age)));
                 }
             });
-            let pods = vec!["10.1.1.0/24".parse().unwrap()];
+            let pods = Box::new(|| vec!["10.1.1.0/24".parse().unwrap()]);
             let (mut reader, _) = TrafficReader::new(flows, ClusterName::new("a").unwrap(), pods);
             reader.start(now).await;
             for (seconds, expected) in [(0, 0), (30, 2), (60, 3)] {

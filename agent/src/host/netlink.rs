@@ -57,6 +57,10 @@ pub(crate) struct Interface {
     pub(crate) mac: Mac,
     pub(crate) up: bool,
     pub(crate) kind: InterfaceKind,
+    /// For a veth pair, the index of its other end, which may be in another namespace.
+    pub(crate) link: Option<u32>,
+    /// Whether it is a port of a bridge or of a bond.
+    pub(crate) has_controller: bool,
 }
 
 /// Kind of an interface. Kinds that this program does not create are [`InterfaceKind::Other`].
@@ -111,6 +115,26 @@ impl Netlink {
     pub(crate) async fn existing(&self, name: &str) -> Result<Interface, NetlinkError> {
         let missing = || NetlinkError::new(format!("find interface {name}"), Errno::NODEV.into());
         self.interface(name).await?.ok_or_else(missing)
+    }
+
+    /// Returns the interface with an index, and its name.
+    pub(crate) async fn interface_at(&self, index: u32) -> Result<(String, Interface), NetlinkError> {
+        let action = format!("find interface {index}");
+        let found = self
+            .handle
+            .link()
+            .get()
+            .match_index(index)
+            .execute()
+            .try_next()
+            .await
+            .map_err(failed(&action))?;
+        let name = |attribute: &LinkAttribute| {
+            if let LinkAttribute::IfName(name) = attribute { Some(name.clone()) } else { None }
+        };
+        let found =
+            found.and_then(|message| Some((message.attributes.iter().find_map(name)?, interface(&message))));
+        found.ok_or_else(|| NetlinkError::new(action, Errno::NODEV.into()))
     }
 
     /// Whether the kernel does not know VXLAN interfaces. Changes nothing, because it asks for one with an invalid MTU.
@@ -360,6 +384,8 @@ fn interface(message: &LinkMessage) -> Interface {
         mac: Mac::default(),
         up: message.header.flags.contains(LinkFlags::Up),
         kind: InterfaceKind::Other,
+        link: None,
+        has_controller: false,
     };
     for attribute in &message.attributes {
         match attribute {
@@ -367,6 +393,8 @@ fn interface(message: &LinkMessage) -> Interface {
             LinkAttribute::Address(address) => {
                 interface.mac = Mac::try_from(address.as_slice()).unwrap_or_default();
             }
+            LinkAttribute::Link(index) => interface.link = Some(*index),
+            LinkAttribute::Controller(_) => interface.has_controller = true,
             LinkAttribute::LinkInfo(infos) => interface.kind = kind(infos),
             _ => {}
         }

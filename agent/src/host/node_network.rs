@@ -20,7 +20,7 @@ pub(crate) use self::uplink::{UplinkError, Uplinks};
 
 use self::egress_interfaces::egress_interfaces;
 use crate::host::netlink::{Interface, InterfaceKind, Netlink, NetlinkError};
-use crate::host::pod_cidr::PodCidr;
+use crate::host::pod_network::PodNetwork;
 use crate::host::sysctl::{self, SysctlError};
 
 pub(crate) const OVERLAY_INTERFACE: &str = "lb_vxlan";
@@ -86,13 +86,13 @@ impl NodeNetwork {
     pub(crate) async fn set_up(
         netlink: &Netlink,
         uplinks: &Uplinks,
-        cidr: PodCidr,
+        pods: PodNetwork,
         (routing, port): (Routing, u16),
         mtu: Option<u32>,
     ) -> Result<Self, NodeNetworkError> {
         let mtu = uplinks.iter().map(|uplink| uplink.mtu).chain(mtu).min().unwrap_or_default();
         let (overhead, smallest) =
-            if cidr.has_ipv4() && uplinks.iter().any(|uplink| uplink.addresses[0].is_some()) {
+            if pods.has_ipv4() && uplinks.iter().any(|uplink| uplink.addresses[0].is_some()) {
                 (OVERLAY_OVERHEAD, SMALLEST_MTU)
             } else {
                 (OVERLAY_OVERHEAD + LONGER_HEADER, SMALLEST_MTU6)
@@ -102,11 +102,13 @@ impl NodeNetwork {
             return Err(NodeNetworkError::Mtu { uplinks: uplinks.clone(), mtu, needed });
         }
         let overlay_mtu = mtu - overhead;
-        let has_ipv6 = cidr.has_ipv6();
+        let has_ipv6 = pods.has_ipv6();
         let overlay = set_up_overlay(netlink, port, mtu, has_ipv6).await?;
-        set_addresses(netlink, overlay, cidr).await?;
+        set_addresses(netlink, overlay, pods).await?;
         set_kernel_parameters(uplinks, has_ipv6)?;
-        warn_about_other_interfaces(netlink, uplinks, cidr).await?;
+        if pods.cidr().is_some() {
+            warn_about_other_interfaces(netlink, uplinks, pods).await?;
+        }
         let pod_mtu = if routing == Routing::Direct { mtu } else { overlay_mtu };
         Ok(Self { overlay, routing, pod_mtu, overlay_mtu, overlay_mtu4: mtu - OVERLAY_OVERHEAD })
     }
@@ -135,7 +137,7 @@ pub(crate) fn set_kernel_parameters(uplinks: &Uplinks, has_ipv6: bool) -> Result
 async fn warn_about_other_interfaces(
     netlink: &Netlink,
     uplinks: &Uplinks,
-    cidr: PodCidr,
+    pods: PodNetwork,
 ) -> Result<(), NetlinkError> {
     let mut others = egress_interfaces(&netlink.links().await?, &netlink.routes().await?);
     let is_uplink = |interface: &String| uplinks.iter().any(|uplink| uplink.name == *interface);
@@ -145,7 +147,7 @@ async fn warn_about_other_interfaces(
             let tool = if range.network().is_ipv4() { "iptables" } else { "ip6tables" };
             format!("{tool} -t nat -A POSTROUTING -s {range} -o {interface} -j MASQUERADE")
         };
-        let rules: Vec<String> = cidr.prefixes().map(rule).collect();
+        let rules: Vec<String> = pods.prefixes().map(rule).collect();
         warn!(
             interface,
             destinations = abbreviated(&destinations),
@@ -172,8 +174,9 @@ const SMALLEST_MTU: u32 = 576;
 /// IPv6 needs this MTU on every link (RFC 8200, section 5).
 const SMALLEST_MTU6: u32 = 1280;
 
-async fn set_addresses(netlink: &Netlink, overlay: u32, cidr: PodCidr) -> Result<(), NetlinkError> {
-    let own = cidr.of_each_family(cidr.router()).chain(cidr.of_each_family(cidr.health()));
+async fn set_addresses(netlink: &Netlink, overlay: u32, pods: PodNetwork) -> Result<(), NetlinkError> {
+    // Behind another CNI, the uplink has them.
+    let own = pods.routers().into_iter().chain(pods.health()).filter(|_| pods.cidr().is_some());
     let wanted: Vec<_> = own.map(|ip| (ip, host_prefix_len(ip))).collect();
     let present = netlink.addresses(overlay).await?;
     for (address, len) in wanted.iter().filter(|address| !present.contains(address)) {

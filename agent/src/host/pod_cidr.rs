@@ -87,14 +87,6 @@ impl PodCidr {
         self.prefixes().any(|range| range.network().is_ipv4() == address.is_ipv4())
     }
 
-    pub(crate) fn has_ipv6(self) -> bool {
-        self.has_family_of(Ipv6Addr::UNSPECIFIED.into())
-    }
-
-    pub(crate) fn has_ipv4(self) -> bool {
-        self.has_family_of(Ipv4Addr::UNSPECIFIED.into())
-    }
-
     /// Returns all addresses of the pod or purpose that `address` of the first range belongs to. It comes first.
     pub(crate) fn of_each_family(self, address: IpAddr) -> impl Iterator<Item = IpAddr> {
         let second = self.second.zip(self.offset(address));

@@ -20,8 +20,8 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use socket::NodeSocket;
 
-use crate::datapath::endpoints::record::{Activation, Attachment};
-use crate::datapath::endpoints::{AllocateError, EndpointClient, EndpointError};
+use crate::datapath::endpoints::record::{Activation, Attachment, ChainedInterface};
+use crate::datapath::endpoints::{AllocateError, EndpointClient, EndpointError, NewEndpoint};
 use crate::datapath::view::{EndpointStatus, NodeView};
 use crate::flows::hubble::observer::{Responses, flows};
 use crate::flows::monitor::LiveFlows;
@@ -104,7 +104,17 @@ impl Node for NodeService {
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let uid = request.pod_uid;
         let with_uid = if uid.is_empty() { String::new() } else { format!(" with the UID {uid:?}") };
-        let allocation = timeout(wait, self.endpoints.allocate(attachment, pod.clone(), uid)).await;
+        let addresses =
+            request.chained_addresses.iter().map(|address| address.parse()).collect::<Result<Vec<_>, _>>();
+        let addresses =
+            addresses.map_err(|_| Status::invalid_argument("chained_addresses has an invalid address"))?;
+        let chained = (!addresses.is_empty())
+            .then_some(ChainedInterface { host_interface: request.chained_host_interface, addresses });
+        let allocation = timeout(
+            wait,
+            self.endpoints.allocate(NewEndpoint { attachment, pod: pod.clone(), uid, chained }),
+        )
+        .await;
         let allocation = allocation.map_err(|_| {
             self.timed_out(&format!("pod {pod}{with_uid} has no identity"), wait, IDENTITY_ADVICE)
         })?;
@@ -208,7 +218,7 @@ fn status(error: &EndpointError) -> Status {
             Status::already_exists(message)
         }
         EndpointError::Unknown(_) => Status::not_found(message),
-        EndpointError::Broken { .. } => Status::failed_precondition(message),
+        EndpointError::Broken { .. } | EndpointError::Allocate(AllocateError::Chaining) => Status::failed_precondition(message),
         EndpointError::Interface(_) | EndpointError::Datapath(_) | EndpointError::State(_) => {
             Status::internal(message)
         }

@@ -30,7 +30,7 @@ use super::node_cidrs::Trust;
 use super::status::collect::reports;
 use super::store_endpoints::{service_urls, url_of};
 use crate::config::ObjectSource;
-use crate::objects::addresses::{Addresses, url_host};
+use crate::objects::addresses::{Addresses, Ipam, url_host};
 use crate::peers::compatibility::{ClusterDescription, LocalCluster, conflicts, network_conflict};
 use crate::peers::{copied_nodes, mirrored_clusters};
 use crate::pki::Certificate;
@@ -68,9 +68,14 @@ impl AdminContext {
             clock_micros: i64::try_from(clock_micros).unwrap_or(i64::MAX),
             peers: peers.records.keys().map(ToString::to_string).collect(),
             nodes: nodes.records.keys().map(ToString::to_string).collect(),
-            can_encrypt: true,
+            can_encrypt: !self.is_chained(),
+            is_chained: self.is_chained(),
             tunnel_port: reports.values().find_map(|report| report.tunnel_port).unwrap_or_default().into(),
         })
+    }
+
+    pub(super) fn is_chained(&self) -> bool {
+        self.config.cidrs.ipam == Ipam::Chained
     }
 
     /// Creates a key for the store of `peer`, and returns the request for its certificate.
@@ -126,6 +131,9 @@ impl AdminContext {
             }
             seconds => seconds,
         };
+        if request.encrypt && self.is_chained() {
+            return Err(AdminError::Chained);
+        }
         let peer = ClusterDescription::parse(description, now)?;
         let _lock = self.connect_lock.lock().await;
         let mut known = self.list_records::<Peer>(&Peer::prefix()).await?;

@@ -17,6 +17,9 @@ impl AdminContext {
     pub(super) async fn set_encryption(&self, request: &SetEncryptionRequest) -> Result<(), AdminError> {
         let name = self.parse_peer(&request.peer)?;
         let mode = EncryptionMode::from_name(&request.mode).ok_or(AdminError::EncryptionMode)?;
+        if mode != EncryptionMode::Off && self.is_chained() {
+            return Err(AdminError::Chained);
+        }
         let _lock = self.connect_lock.lock().await;
         if !self
             .change_record(&name, &Peer::key(&name).to_string(), |peer: &mut Peer| peer.encryption = mode)

@@ -53,6 +53,8 @@ pub enum AdminError {
     InvitedNodes { name: ClusterName, cidrs: String },
     #[error("the mode of encryption is off, prepared or on")]
     EncryptionMode,
+    #[error("a cluster behind another CNI cannot encrypt: use --encryption off")]
+    Chained,
     #[error("there is no peer {name}; connect it with clusterctl connect")]
     NoPeer { name: ClusterName },
     #[error(
@@ -129,6 +131,7 @@ impl AdminError {
             | Self::ServiceName { .. }
             | Self::Cidr(_)
             | Self::EncryptionMode
+            | Self::Chained
             | Self::ClosePeer
             | Self::PeerNode
             | Self::Duration

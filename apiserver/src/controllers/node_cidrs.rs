@@ -38,6 +38,9 @@ pub async fn assign_node_cidrs(
     mut is_publisher: watch::Receiver<bool>,
     cidrs: ClusterCidrs,
 ) -> anyhow::Result<Infallible> {
+    if cidrs.ipam == Ipam::Chained {
+        return std::future::pending().await;
+    }
     let nodes = Api::<Node>::all(client);
     let mut waiting = BTreeMap::new();
     let mut reported = Vec::new();
@@ -46,9 +49,7 @@ pub async fn assign_node_cidrs(
         is_publisher.wait_for(|is_publisher| *is_publisher).await?;
         let latest = objects.borrow().clone();
         let overdue = latest.as_ref().map(|objects| overdue(objects, &mut waiting, grace, Instant::now()));
-        if let Some(objects) =
-            latest.as_ref().filter(|_| matches!(cidrs.ipam, Ipam::Kubernetes | Ipam::ClusterPool))
-        {
+        if let Some(objects) = latest.as_ref().filter(|_| cidrs.ipam != Ipam::Migration) {
             mark_available(&nodes, objects).await;
         }
         if let Some((objects, overdue)) = latest.zip(overdue).filter(|(_, overdue)| !overdue.is_empty()) {

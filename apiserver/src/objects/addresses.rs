@@ -48,6 +48,8 @@ pub enum Ipam {
     ClusterPool,
     /// Likewise, while a former CNI still uses spec.podCIDRs
     Migration,
+    /// Nodes have none: another CNI assigns the addresses of pods, from --pod-cidr
+    Chained,
 }
 
 impl ClusterCidrs {

@@ -79,6 +79,10 @@ pub enum Conflict {
         .names[0], .ports[0], .names[1], .ports[1]
     )]
     TunnelPort { names: [String; 2], ports: [u32; 2] },
+    #[error(
+        "cluster {chained} runs behind another CNI and has no tunnels, but {other} uses them; set routingMode=native there"
+    )]
+    Chained { chained: String, other: String },
     #[error("pod CIDRs {cidrs} of cluster {peer} overlap each other or its node addresses")]
     SelfOverlap { peer: ClusterName, cidrs: String },
 }
@@ -114,7 +118,7 @@ pub fn conflicts(
     }
     let Addresses { pod_cidrs, nodes, .. } = &peer.addresses;
     let overlaps_earlier = |index: usize, cidr| pod_cidrs[..index].iter().any(|other| overlap(other, cidr));
-    let contains_node = |cidr: &IpPrefix| nodes.iter().any(|node| cidr.contains(*node));
+    let contains_node = |cidr: &IpPrefix| !peer.is_chained && nodes.iter().any(|node| cidr.contains(*node));
     if pod_cidrs.iter().enumerate().any(|(index, cidr)| overlaps_earlier(index, cidr) || contains_node(cidr))
     {
         found.push(Conflict::SelfOverlap { peer: peer.name.clone(), cidrs: comma_separated(pod_cidrs) });
@@ -126,6 +130,13 @@ pub fn conflicts(
 pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Conflict> {
     let (names, ports) =
         (clusters.map(|cluster| cluster.name.clone()), clusters.map(|cluster| cluster.tunnel_port));
+    if let Some(chained) = [0, 1].into_iter().find(|side| clusters[*side].is_chained && ports[1 - side] != 0)
+    {
+        return Some(Conflict::Chained {
+            chained: names[chained].clone(),
+            other: names[1 - chained].clone(),
+        });
+    }
     (!ports.contains(&0) && ports[0] != ports[1]).then_some(Conflict::TunnelPort { names, ports })
 }
 

@@ -450,7 +450,7 @@ impl Publication {
             }
             Subject::Node(name) => {
                 if let Some(node) = self.objects.nodes.get(name) {
-                    records.node(&self.facts.origin, node, self.node_keys.get(name).copied());
+                    records.node(&self.facts, node, self.node_keys.get(name).copied());
                 }
             }
             Subject::Pod(name) => {

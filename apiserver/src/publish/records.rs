@@ -14,7 +14,7 @@ use landbridge_kvstore_schema::{
 
 use crate::identities::LabelFilter;
 use crate::objects::addresses::ExternalIps;
-use crate::objects::addresses::{ClusterCidrs, comma_separated, service_cidrs};
+use crate::objects::addresses::{ClusterCidrs, Ipam, comma_separated, service_cidrs};
 use crate::objects::control_plane::Allocations;
 use crate::objects::{Node, Objects, Pod};
 
@@ -65,7 +65,8 @@ impl Records {
         }
     }
 
-    pub(super) fn node(&mut self, origin: &Origin, node: &Node, keys: Option<NodeKeys>) {
+    pub(super) fn node(&mut self, facts: &ClusterFacts, node: &Node, keys: Option<NodeKeys>) {
+        let origin = &facts.origin;
         if node.internal_ip().is_none() {
             self.problems.push(format!(
                 "node {} has no InternalIP, so its pods are unreachable; add it to status.addresses",
@@ -89,6 +90,19 @@ impl Records {
             wireguard_public_key: String::new(),
             boot_id: node.boot_id.clone(),
         };
+        if facts.cidrs.ipam == Ipam::Chained {
+            // Other nodes probe the node itself.
+            (record.addresses, record.ipv4_pod_cidrs, record.ipv6_pod_cidrs) =
+                (node.addresses.clone(), Vec::new(), Vec::new());
+            let internal =
+                node.addresses.iter().filter(|address| address.address_type == AddressType::InternalIp);
+            record.ipv4_health = internal
+                .clone()
+                .find_map(|address| if let IpAddr::V4(ip) = address.ip { Some(ip) } else { None });
+            record.ipv6_health = internal
+                .clone()
+                .find_map(|address| if let IpAddr::V6(ip) = address.ip { Some(ip) } else { None });
+        }
         record.set_wireguard_endpoints(&node.wireguard_endpoints());
         if let Some(keys) = keys {
             record.set_wireguard_keys(keys);

@@ -105,7 +105,7 @@ impl KubernetesWatcher {
     fn observe(&mut self, mut event: kinds::KindEvent) {
         if let kinds::Change::Applied(applied) = &mut event.change
             && let Ok(Some(Object::Node(node))) = &mut applied.object
-            && self.ipam != Ipam::Kubernetes
+            && matches!(self.ipam, Ipam::ClusterPool | Ipam::Migration)
         {
             Arc::make_mut(node).ignore_declared_cidrs();
         }

@@ -362,10 +362,11 @@ impl Datapath {
         let are_needed = !self.maps.encrypted().entries()?.is_empty();
         self.set_guards(are_needed)?;
         let overlay = std::slice::from_ref(&options.overlay_interface);
-        for (links, interfaces, programs) in [
-            (OVERLAY, overlay, &OVERLAY_PROGRAMS),
-            (UPLINK, &options.uplink_interfaces[..], &UPLINK_PROGRAMS),
-        ] {
+        let is_chained = options.config.flags & NodeConfig::CHAINED != 0;
+        let uplinks = if is_chained { &[] } else { &options.uplink_interfaces[..] };
+        for (links, interfaces, programs) in
+            [(OVERLAY, overlay, &OVERLAY_PROGRAMS), (UPLINK, uplinks, &UPLINK_PROGRAMS)]
+        {
             let links = self.pins.join(links);
             let current: Result<Vec<PathBuf>, DatapathError> = interfaces
                 .iter()

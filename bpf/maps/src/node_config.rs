@@ -91,6 +91,9 @@ impl NodeConfig {
     pub const BESIDE_KUBE_PROXY: u32 = 8;
     /// The node may have pods of another CNI. The network stack forwards between them and the tunnel.
     pub const MIGRATION: u32 = 16;
+    /// Another CNI has the addresses and routes of pods. The network stack forwards all their packets to and from the uplinks,
+    /// which have no programs. Needs [`NodeConfig::DIRECT`].
+    pub const CHAINED: u32 = 32;
     /// The kernel lets socket programs refuse a call with `EPERM` only (before Linux 5.18).
     pub const EPERM_ONLY: u32 = 1 << 31;
 

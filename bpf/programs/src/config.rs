@@ -139,6 +139,12 @@ pub fn is_migrating() -> bool {
     config!(flags) & NodeConfig::MIGRATION != 0
 }
 
+/// See [`NodeConfig::CHAINED`].
+#[inline(always)]
+pub fn is_chained() -> bool {
+    config!(flags) & NodeConfig::CHAINED != 0
+}
+
 /// The ID of the node's cluster.
 #[inline(always)]
 pub fn cluster() -> u32 {

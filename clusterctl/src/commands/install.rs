@@ -204,11 +204,11 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
     }
     let values = Values::new(&[facts.values(), facts.installed_layer(), given])?;
     values.check()?;
+    ensure!(
+        mode != Mode::Replace || !(values.migration.enabled || values.is_chained()),
+        "--remove-others: these values need the present network; leave out the flag"
+    );
     if values.migration.enabled {
-        ensure!(
-            mode != Mode::Replace,
-            "--remove-others: a migration needs the former network; leave out one of both"
-        );
         // `clusterctl migrate` replaces them.
         facts.old_pods.clear();
     }
@@ -267,7 +267,7 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
 /// ones.
 async fn replace_pods(client: &Client, pods: &[OldPod], delete: bool) -> anyhow::Result<()> {
     if !delete {
-        print_line("These pods are older than this installation and need a restart to get a network:")?;
+        print_line("These pods are older than this installation and need a restart to use Landbridge:")?;
         let mut by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for OldPod { namespace, name, .. } in pods {
             by_namespace.entry(namespace).or_default().push(name);

@@ -60,5 +60,10 @@
 
 {{- /* Whether there is no kube-proxy: true or false. */ -}}
 {{- define "landbridge.replacesKubeProxy" -}}
-{{ has .Values.kubeProxyReplacement (list true "true" "strict" "probe") }}
+{{ and (has .Values.kubeProxyReplacement (list true "true" "strict" "probe")) (eq (include "landbridge.isChained" .) "false") }}
+{{- end -}}
+
+{{- /* Whether another CNI has the addresses and routes of pods: true or false. */ -}}
+{{- define "landbridge.isChained" -}}
+{{ has .Values.cni.chainingMode (list "generic-veth" "aws-cni") }}
 {{- end -}}

@@ -4,6 +4,9 @@
 {{- if and .Values.migration.enabled (or (ne .Values.ipam.mode "cluster-pool") (eq (include "landbridge.replacesKubeProxy" .) "true")) }}
 {{- fail "migration.enabled: also set kubeProxyReplacement=false, ipam.mode=cluster-pool and a second range for pods" }}
 {{- end }}
+{{- if and (eq (include "landbridge.isChained" .) "true") (or .Values.migration.enabled .Values.encryption.enabled) }}
+{{- fail "cni.chainingMode: it works with neither migration.enabled nor encryption.enabled" }}
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -70,6 +73,7 @@ spec:
             {{- if not .Values.cleanup }}
             - {name: LANDBRIDGE_AGENT_KUBE_PROXY_PORTS, value: "true"}
             - {name: LANDBRIDGE_AGENT_KUBE_PROXY_REPLACEMENT, value: {{ include "landbridge.replacesKubeProxy" . | quote }}}
+            - {name: LANDBRIDGE_AGENT_CHAINED, value: {{ include "landbridge.isChained" . | quote }}}
             - {name: LANDBRIDGE_AGENT_MIGRATION, value: {{ .Values.migration.enabled | quote }}}
             - {name: LANDBRIDGE_AGENT_CLUSTER, value: {{ toJson .Values.cluster.name }}}
             - {name: LANDBRIDGE_AGENT_CLUSTER_ID, value: {{ .Values.cluster.id | quote }}}

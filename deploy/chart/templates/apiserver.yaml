@@ -152,7 +152,7 @@ spec:
             - {name: LANDBRIDGE_APISERVER_CLUSTER, value: {{ required "cluster.name: set a name" .Values.cluster.name | quote }}}
             - {name: LANDBRIDGE_APISERVER_CLUSTER_ID, value: {{ .Values.cluster.id | default "" | required "cluster.id: set an ID from 1 to 255" | quote }}}
             - {name: LANDBRIDGE_APISERVER_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}
-            - {name: LANDBRIDGE_APISERVER_IPAM, value: {{ if .Values.migration.enabled }}migration{{ else }}{{ .Values.ipam.mode }}{{ end }}}
+            - {name: LANDBRIDGE_APISERVER_IPAM, value: {{ if eq (include "landbridge.isChained" .) "true" }}chained{{ else if .Values.migration.enabled }}migration{{ else }}{{ .Values.ipam.mode }}{{ end }}}
             - name: LANDBRIDGE_APISERVER_POD_CIDR
               {{- with .Values.ipam.operator }}
               value: {{ concat .clusterPoolIPv4PodCIDRList .clusterPoolIPv6PodCIDRList | join "," | quote }}

@@ -54,14 +54,23 @@ impl Mesh {
     /// # Errors
     /// If a program is missing, or does not start; with the end of its log.
     pub fn start(name: LabName, manifests: Option<&Path>) -> anyhow::Result<Self> {
-        Self::start_build(name, manifests, Programs::beside_this()?)
+        Self::start_build(name, manifests, Programs::beside_this()?, Default::default())
     }
 
-    fn start_build(name: LabName, manifests: Option<&Path>, programs: Programs) -> anyhow::Result<Self> {
+    /// [`Mesh::start`] with the programs of any build, and flags for each cluster.
+    ///
+    /// # Errors
+    /// As [`Mesh::start`].
+    pub fn start_build(
+        name: LabName,
+        manifests: Option<&Path>,
+        programs: Programs,
+        flags: [Flags<'_>; 2],
+    ) -> anyhow::Result<Self> {
         let mut spec = LabSpec::new(name).with_clusters(2, 2, PODS_PER_NODE).with_pods(PodWiring::Unwired);
         // Its apiserver has three replicas.
         spec.clusters[0].nodes = 3;
-        Self::start_with(spec, programs, Default::default(), |folder| match manifests {
+        Self::start_with(spec, programs, flags, |folder| match manifests {
             Some(manifests) => Ok(manifests.to_owned()),
             None => manifests::unpack(folder),
         })
@@ -131,7 +140,7 @@ impl Mesh {
     /// # Errors
     /// As [`Mesh::start_connected`].
     pub fn start_connected_with(name: LabName, programs: Programs, encryption: &str) -> anyhow::Result<Self> {
-        let mesh = Self::start_build(name, None, programs)?;
+        let mesh = Self::start_build(name, None, programs, Default::default())?;
         let output = mesh.clusterctl(&["connect", "a", "b", "--encryption", encryption])?.output()?;
         let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         ensure!(output.status.success(), "{}\n{}", text.concat(), mesh.log_tails());

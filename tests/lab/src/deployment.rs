@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use self::apiserver::Apiserver;
 use crate::error::last_lines;
-use crate::{Host, Lab, Process};
+use crate::{ClusterAddresses, Host, Lab, Process};
 
 /// Longest time until a program is ready.
 const START_TIMEOUT: Duration = Duration::from_mins(1);
@@ -57,6 +57,8 @@ struct Agent {
     node: Host,
     socket: PathBuf,
     process: Process,
+    /// With `--chained`: where the plugin `ptp` gets the addresses of pods.
+    chained_subnets: Option<[String; 2]>,
 }
 
 impl Deployment {
@@ -109,13 +111,16 @@ impl Deployment {
 
         let stores = apiservers.iter().map(|replica| replica.url.as_str()).collect::<Vec<_>>().join(",");
         let data = &apiservers[0].data;
-        let start = |node| {
+        let start = |(node, number)| {
             let certificates = agent_certificate(node, programs, data)?;
             let mut command = agent_command(node, cluster, spec.number, programs, &certificates)?;
             command.args(["--kvstore-endpoint", &stores]).args(flags.agents);
-            Agent::start(node, command)
+            let pod_cidrs = ClusterAddresses::new(spec.number, spec.pod_cidr_number).node(number).pod_cidrs();
+            let chained_subnets =
+                flags.agents.contains(&"--chained").then(|| pod_cidrs.map(|cidr| cidr.to_string()));
+            Ok::<_, DeploymentError>(Agent { chained_subnets, ..Agent::start(node, command)? })
         };
-        let agents: Vec<Agent> = nodes.iter().map(start).collect::<Result<_, _>>()?;
+        let agents: Vec<Agent> = nodes.iter().zip(1..).map(start).collect::<Result<_, _>>()?;
         let mut deployment = Self {
             cluster: cluster.to_owned(),
             manifests: manifests_copy,
@@ -294,7 +299,12 @@ impl Deployment {
 impl Agent {
     fn start(node: &Host, command: Command) -> Result<Self, DeploymentError> {
         let process = node.spawn("agent", command)?;
-        Ok(Self { node: node.clone(), socket: node.data_folder()?.join("agent.sock"), process })
+        Ok(Self {
+            node: node.clone(),
+            socket: node.data_folder()?.join("agent.sock"),
+            process,
+            chained_subnets: None,
+        })
     }
 }
 

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `cargo xtask setup` builds the programs of Kubernetes from the Go module in `tests/kubernetes`. There is no
-//! image registry: all pods run [`BUSYBOX_IMAGE`]. kube-proxy only runs with [`PodNetwork::Reference`].
+//! image registry: all pods run [`BUSYBOX_IMAGE`]. kube-proxy only runs with the reference plugins.
 
 mod cgroups;
 mod control_plane;
@@ -46,6 +46,8 @@ pub enum PodNetwork {
     DirectLandbridge,
     /// kube-proxy, the reference CNI plugins and a route to each other node, to compare Landbridge with.
     Reference,
+    /// Likewise with the plugin `ptp` in place of `bridge`, as on GKE.
+    RoutedReference,
     /// Nodes stay `NotReady` until something installs a CNI plugin.
     None,
 }
@@ -122,14 +124,21 @@ impl Kubernetes {
         let objects = names.map(|name| format!("apiVersion: v1\nkind: Node\nmetadata: {{name: {name}}}\n"));
         this.apply(&objects.collect::<Vec<_>>().join("---\n"))?;
         this.apply(DNS_MANIFEST)?;
-        if matches!(network, PodNetwork::DirectLandbridge | PodNetwork::Reference) {
+        if matches!(
+            network,
+            PodNetwork::DirectLandbridge | PodNetwork::Reference | PodNetwork::RoutedReference
+        ) {
             let pod_cidrs = this.pod_cidrs()?;
             for node in &this.nodes {
                 this.add_routes(&node.host, &pod_cidrs)?;
             }
-            if network == PodNetwork::Reference {
+            if network == PodNetwork::RoutedReference {
+                // Nothing masquerades these pods.
+                this.add_routes(&this.control_plane.host, &pod_cidrs)?;
+            }
+            if network != PodNetwork::DirectLandbridge {
                 for (node, pod_cidrs) in this.nodes.iter().zip(&pod_cidrs) {
-                    node.install_reference_plugins(pod_cidrs)?;
+                    node.install_reference_plugins(pod_cidrs, network == PodNetwork::RoutedReference)?;
                 }
             }
         }

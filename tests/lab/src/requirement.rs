@@ -55,9 +55,14 @@ pub enum Requirement {
     Systemd,
     /// QEMU, and Debian's kernel of this series.
     Guest(&'static str),
+    /// The reference CNI plugins `ptp` and `host-local`.
+    CniPlugins,
     /// A kernel with SCTP sockets.
     Sctp,
 }
+
+/// Where Debian has them.
+pub(crate) const REFERENCE_PLUGINS: &str = "/usr/lib/cni";
 
 /// With the value `true`, a test fails if it cannot run.
 pub(crate) const FORBID_SKIPS: &str = "CI";
@@ -86,6 +91,7 @@ impl Requirement {
             Self::Browser => "browser",
             Self::Systemd => "systemd",
             Self::Guest(_) => "virtual machine",
+            Self::CniPlugins => "cni plugins",
             Self::Sctp => "sctp",
         }
     }
@@ -105,6 +111,8 @@ impl Requirement {
             Self::NewerEtcd => newer_etcdctl()
                 .is_none()
                 .then(|| "the newest etcd has no etcdctl in its folder: run `cargo xtask setup`".to_owned()),
+            Self::CniPlugins => (!Path::new(REFERENCE_PLUGINS).join("ptp").exists())
+                .then(|| format!("there are no CNI plugins in {REFERENCE_PLUGINS}: run `cargo xtask setup`")),
             Self::Kubernetes => missing_for_kubernetes(),
             Self::Hubble => hubble("hubble").is_none().then(|| not_built("Hubble")),
             Self::Prometheus => prometheus().is_none().then(|| not_built("Prometheus")),

@@ -21,7 +21,8 @@ pub(crate) const BUILD: [&str; 6] =
 pub(crate) const NODE: [&str; 2] = ["nodejs", "npm"];
 
 /// Programs that tests run.
-pub(crate) const TEST: [&str; 6] = ["ethtool", "iproute2", "iputils-ping", "procps", "tcpdump", ETCD_CLIENT];
+pub(crate) const TEST: [&str; 7] =
+    ["containernetworking-plugins", "ethtool", "iproute2", "iputils-ping", "procps", "tcpdump", ETCD_CLIENT];
 
 /// The package with etcdctl. The version of the distribution is installed, a newer one is unpacked into the
 /// cache.

@@ -110,7 +110,11 @@ const PARTS: &[Part] = &[
         "kubernetes",
         Level::Full,
         &[Need::Setup(Extra::Kubernetes), Need::Setup(Extra::Programs(&HELM)), Need::Image],
-        &["nodes_are_replaced_without_a_command", "a_running_cluster_is_migrated"],
+        &[
+            "nodes_are_replaced_without_a_command",
+            "a_running_cluster_is_migrated",
+            "landbridge_runs_behind_ptp",
+        ],
     )
     .with_root(),
     part(

@@ -22,6 +22,8 @@ pub enum OtherCni {
     None,
     /// It connects all pods until the node is moved.
     Migration,
+    /// It creates the interfaces, addresses and routes of all pods.
+    Chained,
 }
 
 /// The unmanaged pods at the last two checks. A pod that ends has no endpoint for a moment, too.

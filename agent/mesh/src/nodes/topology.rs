@@ -35,7 +35,8 @@ pub struct MeshNode {
     pub pod_cidrs: Vec<IpPrefix>,
     /// Gateway addresses of its pods, one for each IP family with a pod CIDR.
     pub routers: Vec<IpAddr>,
-    /// Addresses that answer health probes, one for each IP family with a pod CIDR. IPv4 comes first.
+    /// Addresses that answer health probes, one for each IP family with a pod CIDR. IPv4 comes first. Without any pod CIDR,
+    /// these are internal addresses.
     pub health: Vec<IpAddr>,
     /// For WireGuard.
     pub keys: Option<NodeKeys>,
@@ -64,12 +65,18 @@ impl MeshNode {
             [true, false].into_iter().filter_map(of_family).collect()
         };
         let health = (node.ipv4_health.map(IpAddr::V4).into_iter()).chain(node.ipv6_health.map(IpAddr::V6));
+        let health = if pod_cidrs.is_empty() {
+            // Behind another CNI.
+            health.filter(|ip| internal.contains(ip)).collect()
+        } else {
+            in_pod_cidrs(health.collect(), 2)
+        };
         Some(Self {
             name: NodeRef { cluster: cluster.clone(), node: node.name.clone() },
             cluster_id,
             underlay: underlay.or_else(|| of_type(AddressType::ExternalIp).next())?,
             routers: in_pod_cidrs(of_type(AddressType::CiliumInternalIp).collect(), 1),
-            health: in_pod_cidrs(health.collect(), 2),
+            health,
             internal,
             pod_cidrs,
             keys: node.wireguard_keys(),

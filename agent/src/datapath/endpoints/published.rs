@@ -11,13 +11,13 @@ use crate::host::pod_cidr::PodCidr;
 #[derive(Debug)]
 pub(super) struct PublishedAddresses {
     keyspace: Keyspace,
-    cidr: PodCidr,
+    cidr: Option<PodCidr>,
     addresses: BTreeSet<IpAddr>,
 }
 
 impl PublishedAddresses {
     /// Creates an empty set for the addresses of `cidr`; `keyspace` is the one of this cluster.
-    pub(super) const fn new(keyspace: Keyspace, cidr: PodCidr) -> Self {
+    pub(super) const fn new(keyspace: Keyspace, cidr: Option<PodCidr>) -> Self {
         Self { keyspace, cidr, addresses: BTreeSet::new() }
     }
 
@@ -25,7 +25,7 @@ impl PublishedAddresses {
     pub(super) fn update(&mut self, key: &str, exists: bool) {
         let Ok(RecordName::Ip(ip)) = self.keyspace.parse(key.as_bytes()) else { return };
         let address = ip.covered().network();
-        if ip != IpOrPrefix::address(address) || !self.cidr.is_for_pods(address) {
+        if ip != IpOrPrefix::address(address) || !self.cidr.is_some_and(|cidr| cidr.is_for_pods(address)) {
             return;
         }
         if exists {
@@ -50,7 +50,7 @@ mod tests {
     fn an_address_is_published_until_its_key_is_deleted() {
         let keyspace = Keyspace::state(ClusterName::new("a").unwrap());
         let cidr = crate::host::pod_cidr::tests::cidr("10.1.2.0/24");
-        let mut published = PublishedAddresses::new(keyspace.clone(), cidr);
+        let mut published = PublishedAddresses::new(keyspace.clone(), Some(cidr));
         let key =
             |address: &str| keyspace.key(&RecordName::Ip(IpOrPrefix::address(address.parse().unwrap())));
         for address in ["10.1.2.3", "10.1.3.3", "10.1.2.1", "fd00::3"] {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::host::netlink::Mac;
+use crate::host::pod_network::PodNetwork;
 
 /// One interface of one container: what the CNI specification calls an attachment.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -35,8 +36,19 @@ pub(crate) struct EndpointRecord {
     pub(crate) address: IpAddr,
     /// Name of the host side of the veth pair.
     pub(crate) host_interface: String,
+    /// All addresses, if another CNI has created the interface. It also deletes it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) chained: Vec<IpAddr>,
     /// Set once the CNI plugin has created the interface.
     pub(crate) activation: Option<Activation>,
+}
+
+/// An interface that another CNI has created.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ChainedInterface {
+    pub(crate) host_interface: String,
+    /// At least one.
+    pub(crate) addresses: Vec<IpAddr>,
 }
 
 /// An interface that the CNI plugin has created.
@@ -92,6 +104,13 @@ impl Attachment {
 }
 
 impl EndpointRecord {
+    /// Returns its addresses, one for each IP family.
+    pub(crate) fn addresses(&self, network: PodNetwork) -> Vec<IpAddr> {
+        network
+            .cidr()
+            .map_or_else(|| self.chained.clone(), |cidr| cidr.of_each_family(self.address).collect())
+    }
+
     /// Returns the name of the pod with its namespace.
     pub(crate) fn pod(&self) -> NamespacedName {
         NamespacedName { namespace: self.namespace.clone(), name: self.pod.clone() }

@@ -7,7 +7,7 @@ use landbridge_kvstore_schema::{IpPrefix, NamespacedName, RateLimits};
 use tokio::sync::{mpsc, oneshot};
 
 use super::table::{AllocateError, UnknownEndpoint};
-use crate::datapath::endpoints::record::{Activation, Attachment};
+use crate::datapath::endpoints::record::{Activation, Attachment, ChainedInterface};
 use crate::datapath::state_dir::StateError;
 use crate::host::netlink::NetlinkError;
 
@@ -53,11 +53,21 @@ pub(crate) struct Allocation {
     pub(crate) rate_limits: RateLimits,
 }
 
+/// The interface of a pod that needs an endpoint.
+#[derive(Debug)]
+pub(crate) struct NewEndpoint {
+    pub(crate) attachment: Attachment,
+    pub(crate) pod: NamespacedName,
+    /// Empty if the container runtime does not know it.
+    pub(crate) uid: String,
+    pub(crate) chained: Option<ChainedInterface>,
+}
+
 pub(super) type Reply<T> = oneshot::Sender<Result<T, EndpointError>>;
 
 /// One request with the channel for its reply. If the caller has gone, the reply is dropped.
 pub(crate) enum EndpointRequest {
-    Allocate { attachment: Attachment, pod: NamespacedName, uid: String, reply: Reply<Allocation> },
+    Allocate(NewEndpoint, Reply<Allocation>),
     Activate { attachment: Attachment, activation: Activation, reply: Reply<()> },
     Check { attachment: Attachment, reply: Reply<()> },
     Delete { attachment: Attachment, reply: Reply<()> },
@@ -77,13 +87,8 @@ impl EndpointClient {
     }
 
     /// Allocates an address. Waits until the pod's identity is known: the caller sets the deadline.
-    pub(crate) async fn allocate(
-        &self,
-        attachment: Attachment,
-        pod: NamespacedName,
-        uid: String,
-    ) -> Result<Allocation, EndpointError> {
-        self.send(|reply| EndpointRequest::Allocate { attachment, pod, uid, reply }).await
+    pub(crate) async fn allocate(&self, endpoint: NewEndpoint) -> Result<Allocation, EndpointError> {
+        self.send(|reply| EndpointRequest::Allocate(endpoint, reply)).await
     }
 
     /// Activates an interface. Waits until the maps contain the endpoint: the caller sets the deadline.

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 
 use landbridge_kvstore_schema::NamespacedName;
 
-use crate::datapath::endpoints::record::{Activation, Attachment, EndpointRecord};
+use crate::datapath::endpoints::record::{Activation, Attachment, ChainedInterface, EndpointRecord};
 use crate::datapath::state_dir::{StateDir, StateError};
 use crate::host::pod_cidr::PodCidr;
+use crate::host::pod_network::PodNetwork;
 
 /// Why no endpoint can be allocated.
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +26,10 @@ pub(crate) enum AllocateError {
     /// Two attachments have the same hash.
     #[error("another container has the host interface {0}: call ADD again with another container id")]
     NameTaken(String),
+    #[error(
+        "the CNI configuration and the agent differ in chaining: use the configuration that the agent writes"
+    )]
+    Chaining,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +39,7 @@ pub(crate) struct UnknownEndpoint(pub Attachment);
 /// All endpoints of the node, by attachment.
 #[derive(Debug)]
 pub(crate) struct EndpointTable {
-    cidr: PodCidr,
+    network: PodNetwork,
     state: StateDir,
     records: BTreeMap<Attachment, EndpointRecord>,
     /// The most recently allocated address.
@@ -46,15 +51,15 @@ impl EndpointTable {
     ///
     /// # Errors
     /// [`StateError`] if a file cannot be read or is malformed.
-    pub(crate) fn load(cidr: PodCidr, state: StateDir) -> Result<Self, StateError> {
+    pub(crate) fn load(network: PodNetwork, state: StateDir) -> Result<Self, StateError> {
         let mut records = state.endpoints()?;
         records.sort_by_key(|record| record.id);
         let records = records.into_iter().map(|record| (record.attachment.clone(), record)).collect();
-        Ok(Self { cidr, state, records, last: None })
+        Ok(Self { network, state, records, last: None })
     }
 
-    pub(crate) fn cidr(&self) -> PodCidr {
-        self.cidr
+    pub(crate) const fn network(&self) -> PodNetwork {
+        self.network
     }
 
     /// See [`StateDir::forget_pod_cidr`].
@@ -81,7 +86,7 @@ impl EndpointTable {
     pub(crate) fn allocate(
         &mut self,
         attachment: &Attachment,
-        pod: &NamespacedName,
+        (pod, chained): (&NamespacedName, Option<ChainedInterface>),
         is_reserved: impl Fn(IpAddr) -> bool,
     ) -> Result<&EndpointRecord, AllocateError> {
         if let Some(record) = self.records.get(attachment) {
@@ -90,14 +95,21 @@ impl EndpointTable {
             }
             return Ok(&self.records[attachment]);
         }
-        let host_interface = attachment.host_interface();
+        let ChainedInterface { host_interface, addresses: chained } = chained.unwrap_or_else(|| {
+            ChainedInterface { host_interface: attachment.host_interface(), addresses: Vec::new() }
+        });
         if self.iter().any(|record| record.host_interface == host_interface) {
             return Err(AllocateError::NameTaken(host_interface));
         }
         let addresses: BTreeSet<_> = self.iter().map(|record| record.address).collect();
         let ids: BTreeSet<_> = self.iter().map(|record| record.id).collect();
-        let address = self.cidr.free_address(&addresses, self.last, is_reserved);
-        let address = address.ok_or(AllocateError::Exhausted(self.cidr))?;
+        let address = match (self.network.cidr(), chained.first()) {
+            (Some(cidr), None) => {
+                cidr.free_address(&addresses, self.last, is_reserved).ok_or(AllocateError::Exhausted(cidr))?
+            }
+            (None, Some(address)) => *address,
+            _ => return Err(AllocateError::Chaining),
+        };
         let id = (1..=u16::MAX).find(|id| !ids.contains(id)).ok_or(AllocateError::NoFreeId)?;
         let record = EndpointRecord {
             id,
@@ -106,6 +118,7 @@ impl EndpointTable {
             pod: pod.name.clone(),
             address,
             host_interface,
+            chained,
             activation: None,
         };
         self.last = Some(address);
@@ -149,8 +162,11 @@ mod tests {
     use super::*;
 
     fn table(folder: &std::path::Path, cidr: &str) -> EndpointTable {
-        EndpointTable::load(crate::host::pod_cidr::tests::cidr(cidr), StateDir::open(folder).unwrap())
-            .unwrap()
+        EndpointTable::load(
+            PodNetwork::Cidr(crate::host::pod_cidr::tests::cidr(cidr)),
+            StateDir::open(folder).unwrap(),
+        )
+        .unwrap()
     }
 
     fn attachment(number: u8) -> Attachment {
@@ -175,17 +191,17 @@ mod tests {
     fn endpoints_survive_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let mut first = table(folder.path(), "10.1.2.0/24");
-        let before = first.allocate(&attachment(1), &pod(1), |_| false).unwrap().clone();
+        let before = first.allocate(&attachment(1), (&pod(1), None), |_| false).unwrap().clone();
         assert_eq!((before.id, before.address.to_string().as_str()), (1, "10.1.2.3"));
         assert_eq!(
-            *first.allocate(&attachment(1), &pod(1), |_| false).unwrap(),
+            *first.allocate(&attachment(1), (&pod(1), None), |_| false).unwrap(),
             before,
             "a second call returns the same endpoint"
         );
         first.activate(&attachment(1), activation()).unwrap();
-        first.allocate(&attachment(2), &pod(2), |_| false).unwrap();
+        first.allocate(&attachment(2), (&pod(2), None), |_| false).unwrap();
         first.release(&attachment(2)).unwrap().unwrap();
-        first.allocate(&attachment(3), &pod(3), |_| false).unwrap();
+        first.allocate(&attachment(3), (&pod(3), None), |_| false).unwrap();
         drop(first);
 
         let second = table(folder.path(), "10.1.2.0/24");
@@ -197,8 +213,8 @@ mod tests {
     fn an_attachment_belongs_to_one_pod() {
         let folder = tempfile::tempdir().unwrap();
         let mut table = table(folder.path(), "10.1.2.0/24");
-        table.allocate(&attachment(1), &pod(1), |_| false).unwrap();
-        let error = table.allocate(&attachment(1), &pod(2), |_| false).unwrap_err();
+        table.allocate(&attachment(1), (&pod(1), None), |_| false).unwrap();
+        let error = table.allocate(&attachment(1), (&pod(2), None), |_| false).unwrap_err();
         assert!(error.to_string().contains("belongs to pod shop/cart-1"), "{error}");
     }
 
@@ -207,12 +223,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut table = table(folder.path(), "10.1.2.0/29");
         for number in 0..4 {
-            table.allocate(&attachment(number), &pod(number), |_| false).unwrap();
+            table.allocate(&attachment(number), (&pod(number), None), |_| false).unwrap();
         }
-        let error = table.allocate(&attachment(9), &pod(9), |_| false).unwrap_err();
+        let error = table.allocate(&attachment(9), (&pod(9), None), |_| false).unwrap_err();
         assert!(error.to_string().contains("10.1.2.0/29"), "{error}");
         table.release(&attachment(2)).unwrap();
-        table.allocate(&attachment(9), &pod(9), |_| false).unwrap();
+        table.allocate(&attachment(9), (&pod(9), None), |_| false).unwrap();
     }
 
     proptest! {
@@ -224,7 +240,7 @@ mod tests {
             let mut first = table(folder.path(), "10.1.2.0/28");
             for (allocates, number) in calls {
                 if allocates {
-                    first.allocate(&attachment(number), &pod(number), |_| false).unwrap();
+                    first.allocate(&attachment(number), (&pod(number), None), |_| false).unwrap();
                     first.activate(&attachment(number), activation()).unwrap();
                 } else {
                     first.release(&attachment(number)).unwrap();

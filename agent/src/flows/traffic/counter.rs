@@ -50,7 +50,7 @@ pub(super) struct TrafficCounter {
     /// Cluster of this node.
     cluster: ClusterName,
     /// Ranges of the node's pods.
-    pods: Vec<IpPrefix>,
+    pub(super) pods: Vec<IpPrefix>,
     pairs: HashMap<PairKey, Pair>,
     omitted: u32,
     lost: u64,

@@ -27,6 +27,8 @@ pub struct ClusterDescription {
     pub addresses: Addresses,
     /// The subnets of its nodes.
     pub node_cidrs: Vec<IpPrefix>,
+    /// Its nodes and pods may share a subnet.
+    pub is_chained: bool,
 }
 
 impl ClusterDescription {
@@ -96,6 +98,7 @@ impl ClusterDescription {
             ca,
             addresses,
             node_cidrs: merged(node_cidrs),
+            is_chained: response.is_chained,
         })
     }
 }

@@ -192,3 +192,20 @@ proptest! {
         prop_assert_eq!(overlap(&a, &b), contains(&shorter, &longer));
     }
 }
+
+#[test]
+fn clusters_need_the_same_kind_of_path() {
+    let cluster = |tunnel_port, is_chained| DescribeClusterResponse {
+        tunnel_port,
+        is_chained,
+        ..DescribeClusterResponse::default()
+    };
+    let [usual, other, direct, chained] =
+        &[cluster(8472, false), cluster(8473, false), cluster(0, false), cluster(0, true)];
+    assert!(matches!(network_conflict([usual, other]), Some(Conflict::TunnelPort { .. })));
+    assert!(matches!(network_conflict([usual, chained]), Some(Conflict::Chained { .. })));
+    assert_eq!(
+        [[usual, usual], [chained, direct], [chained, chained]].map(network_conflict),
+        [None, None, None]
+    );
+}

@@ -10,7 +10,7 @@ use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, Scope, Translated, icmp_error::IcmpError, identity::is_allocated, packet::protocol,
 };
 
-use crate::config::{is_direct, overlay_interface, overlay_port, to_underlay};
+use crate::config::{is_chained, is_direct, overlay_interface, overlay_port, to_underlay};
 use crate::hooks::external_services::decrement_ttl;
 use crate::hooks::host::protected_node;
 use crate::hooks::proxy::FROM_PROXY;
@@ -174,7 +174,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         (ForwardTo::Tunnel, TracePoint::ToOverlay)
     } else {
         let is_for_host = destination.identity == identity::HOST;
-        target = if !is_outside {
+        target = if !is_outside && !is_chained() {
             uplink_towards(ctx, &flow)
         } else if is_for_host || is_ttl_expired(&flow) {
             // The stack sends the error.
@@ -265,7 +265,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
         let source = sender_entry(&flow.source);
         let is_from_node = arrival_interface(ctx) == 0;
         // Packets from behind a tunnel do not arrive through the stack.
-        if source.node != NodeNumber::NONE || !is_from_node && is_error_of_tunnelled(&flow) {
+        if !is_chained() && (source.node != NodeNumber::NONE || !is_from_node && is_error_of_tunnelled(&flow)) {
             return dropped(Reason::INVALID_SOURCE);
         }
         match source.identity {

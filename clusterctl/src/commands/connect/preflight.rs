@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::IpPrefix;
 
@@ -58,6 +58,11 @@ pub(super) fn check_encryption(
 ) -> anyhow::Result<()> {
     if let Some(old) = clusters.iter().find(|cluster| wanted == Some(Encryption::On) && !cluster.can_encrypt)
     {
+        ensure!(
+            !old.is_chained,
+            "cluster {} cannot encrypt behind another CNI: use --encryption off",
+            old.name
+        );
         bail!(
             "cluster {} cannot encrypt with its version {}: upgrade it, or use --encryption off in a private network",
             old.name,

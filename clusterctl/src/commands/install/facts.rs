@@ -234,6 +234,9 @@ fn with_new_names(mut values: Value) -> Value {
     if let Some(ipam) = values.get_mut("ipam").and_then(Value::as_object_mut) {
         ipam.entry("mode").or_insert(json!("kubernetes"));
     }
+    if let Some(cni) = values.get_mut("cni").and_then(Value::as_object_mut) {
+        cni.entry("chainingMode").or_insert(json!("none"));
+    }
     // These versions chose nodes and their number at the first installation.
     if let Some(apiserver) =
         values.get_mut("apiserver").and_then(Value::as_object_mut).filter(|old| old.contains_key("node"))

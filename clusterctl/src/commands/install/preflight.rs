@@ -73,7 +73,9 @@ const EXCLUSIVE: [&str; 3] = ["anetd", "cilium", "ovnkube-node"];
 /// Whether one of [`OTHERS`] may run beside Landbridge.
 fn may_stay(daemon_set: &str, values: &Values) -> bool {
     match daemon_set {
-        "kube-proxy" => !values.kube_proxy_replacement,
+        "kube-proxy" => !values.replaces_kube_proxy(),
+        // These route to each pod.
+        "aws-node" | "azure-cns" | "calico-node" | "kindnet" if values.is_chained() => true,
         _ => values.migration.enabled && !EXCLUSIVE.contains(&daemon_set),
     }
 }
@@ -148,7 +150,7 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
         let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
         info.is_some_and(|info| info.kubelet_version.contains(distribution))
     };
-    if values.kube_proxy_replacement && facts.nodes.iter().any(|node| has_version(node, "-gke.")) {
+    if values.replaces_kube_proxy() && facts.nodes.iter().any(|node| has_version(node, "-gke.")) {
         problems.push(
             "GKE runs kube-proxy as static pods, which cannot be removed: see docs/migration.md".to_owned(),
         );
@@ -168,7 +170,7 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
         let args = node.annotations().get("k3s.io/node-args");
         args.is_some_and(|args| args.starts_with("[\"server\"") && !args.contains("--disable-kube-proxy"))
     };
-    if values.kube_proxy_replacement && facts.nodes.iter().any(has_kube_proxy) {
+    if values.replaces_kube_proxy() && facts.nodes.iter().any(has_kube_proxy) {
         problems.push(
             "k3s runs kube-proxy: start its servers with --disable-kube-proxy, then restart all nodes"
                 .to_owned(),
@@ -194,7 +196,7 @@ fn range_problems(facts: &Facts, values: &Values) -> Vec<String> {
     let (mut problems, operator) = (Vec::new(), &values.ipam.operator);
     let pods: Vec<IpPrefix> =
         operator.ipv4.iter().chain(&operator.ipv6).filter_map(|cidr| cidr.parse().ok()).collect();
-    for node in &facts.nodes {
+    for node in facts.nodes.iter().filter(|_| !values.is_chained()) {
         let address = address(node).and_then(|address| address.parse::<IpAddr>().ok());
         let range = pods.iter().find(|range| address.is_some_and(|address| range.contains(address)));
         if let (Some(range), Some(address)) = (range, address) {

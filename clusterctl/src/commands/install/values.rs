@@ -78,6 +78,15 @@ fn replacement_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({"enum": [true, false, REPLACES[0], REPLACES[1], REPLACES[2], "false", "disabled"]})
 }
 
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+enum ChainingMode {
+    None,
+    Portmap,
+    GenericVeth,
+    AwsCni,
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Migration {
@@ -306,6 +315,7 @@ struct NodePort {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Cni {
+    chaining_mode: ChainingMode,
     bin_path: String,
     conf_path: String,
 }
@@ -346,6 +356,14 @@ impl Values {
             merge(&mut values, &normalized(layer.clone()).0);
         }
         serde_path_to_error::deserialize(values).context("invalid value for the chart")
+    }
+
+    pub(super) const fn is_chained(&self) -> bool {
+        matches!(self.cni.chaining_mode, ChainingMode::GenericVeth | ChainingMode::AwsCni)
+    }
+
+    pub(super) const fn replaces_kube_proxy(&self) -> bool {
+        self.kube_proxy_replacement && !self.is_chained()
     }
 
     /// Checks values that nothing can detect, and that the apiserver would refuse.
@@ -408,7 +426,13 @@ impl Values {
     /// The first value that cannot change.
     pub(super) fn check_change(&self, installed: &Value) -> anyhow::Result<()> {
         let new = serde_json::to_value(self)?;
-        for value in ["/cluster/name", "/cluster/id", "/clustermesh/maxConnectedClusters", "/ipam/mode"] {
+        for value in [
+            "/cluster/name",
+            "/cluster/id",
+            "/clustermesh/maxConnectedClusters",
+            "/ipam/mode",
+            "/cni/chainingMode",
+        ] {
             let (before, after) = (installed.pointer(value), new.pointer(value));
             let name = value.trim_start_matches('/').replace('/', ".");
             let (before, after) = (before.unwrap_or(&Value::Null), after.unwrap_or(&Value::Null));

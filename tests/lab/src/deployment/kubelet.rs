@@ -9,11 +9,12 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::manifest::{Manifest, Pod};
 use super::{Agent, DeploymentError, POLL_INTERVAL, Programs, START_TIMEOUT};
 use crate::error::last_lines;
+use crate::requirement::REFERENCE_PLUGINS;
 use crate::{Host, Lab, Process};
 
 pub struct RunningPod {
@@ -149,58 +150,78 @@ struct CniAddress {
     address: String,
 }
 
-/// Calls `landbridge-cni` as a container runtime does. Returns the addresses of the pod, at least one.
+/// Calls the CNI plugins as a container runtime does. Returns the addresses of the pod, at least one.
 fn add_interface(
     agent: &Agent,
     host: &Host,
     programs: &Programs,
     pod: &Pod,
 ) -> Result<Vec<IpAddr>, DeploymentError> {
-    let program = format!("landbridge-cni ADD for pod {}", pod.metadata.name);
-    let failed = |output: String| DeploymentError::Failed { program: program.clone(), output };
-    let config = json!({
-        "cniVersion": "1.0.0",
-        "name": "landbridge",
-        "type": "landbridge-cni",
-        "agentSocket": agent.socket,
-    });
-    let mut command = agent.node.command(programs.cni())?;
+    let mut config = json!({ "type": "landbridge-cni", "agentSocket": agent.socket });
+    if let Some(subnets) = &agent.chained_subnets {
+        let ranges = subnets.each_ref().map(|subnet| json!([{ "subnet": subnet }]));
+        let routes = json!([{ "dst": "0.0.0.0/0" }, { "dst": "::/0" }]);
+        let ipam = json!({ "type": "host-local", "ranges": ranges, "routes": routes, "dataDir": agent.node.data_folder()? });
+        let ptp = Path::new(REFERENCE_PLUGINS).join("ptp");
+        config["prevResult"] = add(agent, host, pod, &ptp, json!({ "type": "ptp", "ipam": ipam }))?;
+        config["chained"] = true.into();
+    }
+    let result = add(agent, host, pod, &programs.cni(), config)?;
+    let failed = || DeploymentError::Failed {
+        program: "landbridge-cni".to_owned(),
+        output: format!("no address in {result}"),
+    };
+    let result = CniResult::deserialize(&result).map_err(|_| failed())?;
+    let addresses = result.ips.iter().map(|ip| ip.address.split('/').next()?.parse().ok());
+    let addresses: Option<Vec<IpAddr>> = addresses.collect();
+    addresses.filter(|all| !all.is_empty()).ok_or_else(failed)
+}
+
+/// Runs ADD of one plugin, and returns its result.
+fn add(
+    agent: &Agent,
+    host: &Host,
+    pod: &Pod,
+    plugin: &Path,
+    mut config: Value,
+) -> Result<Value, DeploymentError> {
+    (config["cniVersion"], config["name"]) = ("1.0.0".into(), "landbridge".into());
+    let mut command = agent.node.command(plugin)?;
     command
         .env("CNI_COMMAND", "ADD")
         .env("CNI_CONTAINERID", host.name())
         .env("CNI_NETNS", host.namespace_path())
         .env("CNI_IFNAME", "eth0")
-        .env("CNI_PATH", programs.cni().parent().unwrap_or(Path::new("/")))
+        .env("CNI_PATH", plugin.parent().unwrap_or(Path::new("/")))
         .env(
             "CNI_ARGS",
-            format!("K8S_POD_NAMESPACE={};K8S_POD_NAME={}", pod.metadata.namespace, pod.metadata.name),
+            format!(
+                "IgnoreUnknown=1;K8S_POD_NAMESPACE={};K8S_POD_NAME={}",
+                pod.metadata.namespace, pod.metadata.name
+            ),
         )
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     // An agent that still loads its programs does not answer in time.
     let deadline = Instant::now() + START_TIMEOUT;
-    let output = loop {
-        let mut child = command.spawn().map_err(DeploymentError::file("run", &programs.cni()))?;
+    loop {
+        let mut child = command.spawn().map_err(DeploymentError::file("run", plugin))?;
         if let Some(mut stdin) = child.stdin.take() {
             stdin
                 .write_all(config.to_string().as_bytes())
-                .map_err(DeploymentError::file("write to", &programs.cni()))?;
+                .map_err(DeploymentError::file("write to", plugin))?;
         }
-        let output = child.wait_with_output().map_err(DeploymentError::file("wait for", &programs.cni()))?;
-        let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let output = child.wait_with_output().map_err(DeploymentError::file("wait for", plugin))?;
+        let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        if output.status.success() {
+            return Ok(answer);
+        }
         if answer["code"] != TRY_AGAIN_LATER || Instant::now() >= deadline {
-            break output;
+            let program = format!("{} ADD for pod {}", plugin.display(), pod.metadata.name);
+            let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+            return Err(DeploymentError::Failed { program, output });
         }
         std::thread::sleep(POLL_INTERVAL);
-    };
-    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-    if !output.status.success() {
-        return Err(failed(stdout + &String::from_utf8_lossy(&output.stderr)));
     }
-    let result: CniResult =
-        serde_json::from_str(&stdout).map_err(|error| failed(format!("{error} in {stdout}")))?;
-    let addresses = result.ips.iter().map(|ip| ip.address.split('/').next()?.parse().ok());
-    let addresses: Option<Vec<IpAddr>> = addresses.collect();
-    addresses.filter(|all| !all.is_empty()).ok_or_else(|| failed(format!("no address in {stdout}")))
 }

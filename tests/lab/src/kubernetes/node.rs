@@ -110,7 +110,11 @@ impl Node {
     }
 
     /// Adds the reference plugins, for pods with addresses of `pod_cidrs`. The node then also runs kube-proxy.
-    pub(super) fn install_reference_plugins(&self, pod_cidrs: &[String]) -> Result<(), DeploymentError> {
+    pub(super) fn install_reference_plugins(
+        &self,
+        pod_cidrs: &[String],
+        is_routed: bool,
+    ) -> Result<(), DeploymentError> {
         for name in ["bridge", "host-local", "portmap"] {
             let plugin = self.config.kubernetes.program(name);
             fs::copy(&plugin, self.folder.join("opt/cni/bin").join(name))
@@ -119,12 +123,20 @@ impl Node {
         self.use_internal_loopback()?;
         let ranges: Vec<Value> = pod_cidrs.iter().map(|cidr| json!([{ "subnet": cidr }])).collect();
         let routes = json!([{ "dst": "0.0.0.0/0" }, { "dst": "::/0" }]);
-        let config = json!({ "cniVersion": "1.0.0", "name": "reference", "plugins": [
-            {
+        let mut first = if is_routed {
+            let ptp = Path::new(crate::requirement::REFERENCE_PLUGINS).join("ptp");
+            fs::copy(&ptp, self.folder.join("opt/cni/bin/ptp"))
+                .map_err(DeploymentError::file("copy", &ptp))?;
+            json!({ "type": "ptp" })
+        } else {
+            json!({
                 "type": "bridge", "bridge": "cni0", "isGateway": true, "hairpinMode": true,
                 "ipMasq": true, "ipMasqBackend": "nftables",
-                "ipam": { "type": "host-local", "ranges": ranges, "routes": routes },
-            },
+            })
+        };
+        first["ipam"] = json!({ "type": "host-local", "ranges": ranges, "routes": routes });
+        let config = json!({ "cniVersion": "1.0.0", "name": "reference", "plugins": [
+            first,
             { "type": "portmap", "capabilities": { "portMappings": true } },
         ] });
         Ok(write(&self.folder.join("opt/cni/net.d/reference.conflist"), config.to_string())?)

@@ -171,7 +171,7 @@ impl Mesh {
             Sender::Node => {
                 let node = self.this_node()?;
                 let is_to_pod = !matches!(route, Some(Route::Outside) | None);
-                let own = if is_to_pod { &node.routers } else { &node.internal };
+                let own = if is_to_pod && !node.routers.is_empty() { &node.routers } else { &node.internal };
                 own.iter().find(is_same_family).copied()
             }
         }

@@ -219,7 +219,10 @@ fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusa
     let health = [node.ipv4_health.map(IpAddr::V4), node.ipv6_health.map(IpAddr::V6)];
     let ingress = [node.ipv4_ingress.map(IpAddr::V4), node.ipv6_ingress.map(IpAddr::V6)];
     let in_overlay = |field, address: &IpAddr| rules.check_pod_range(field, &IpPrefix::host(*address));
-    health.iter().flatten().try_for_each(|address| in_overlay("HealthIP", address))?;
+    // Behind another CNI, a node is probed at its own address.
+    let mut health =
+        health.iter().flatten().filter(|health| !underlay_addresses(&node).any(|own| own == **health));
+    health.try_for_each(|address| in_overlay("HealthIP", address))?;
     ingress.iter().flatten().try_for_each(|address| in_overlay("IngressIP", address))?;
 
     let needed = needed_addresses(&node).into_iter().try_for_each(|address| rules.check_node_cidrs(address));
@@ -282,7 +285,9 @@ impl AdmissionRules {
         if !is_host_range(&range) {
             return Err(Refusal::NotAHost { field, address });
         }
-        if let Some(agreed) = self.pod_cidrs.iter().find(|agreed| agreed.contains(address)) {
+        // Behind another CNI, both may share a subnet. It was agreed on for both then.
+        let is_shared = self.node_cidrs.as_ref().is_some_and(|cidrs| allows(cidrs, address));
+        if let Some(agreed) = self.pod_cidrs.iter().find(|agreed| !is_shared && agreed.contains(address)) {
             return Err(Refusal::NodeInPodCidr { field, address, agreed: *agreed });
         }
         self.check_unused(field, &range)

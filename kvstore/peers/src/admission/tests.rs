@@ -234,6 +234,21 @@ fn node_addresses_that_are_in_use_or_invalid_are_refused() {
 }
 
 #[test]
+fn a_node_behind_another_cni_may_share_an_agreed_subnet_with_pods() {
+    let own = node("l1", "10.2.0.7", "10.2.1.0/24").addresses[0].clone();
+    let node = Node {
+        addresses: vec![own],
+        ipv4_health: Some([10, 2, 0, 7].into()),
+        ..Node::new("l1".parse().unwrap())
+    };
+    let with = |cidr| {
+        let rules = AdmissionRules { node_cidrs: Some(ranges(&[cidr])), ..lyon() };
+        admit(&rules, |_| false, &node.record_name(), &node.encode(&rules.origin)).is_ok()
+    };
+    assert!(with("10.2.0.0/20") && !with("172.30.2.0/24"));
+}
+
+#[test]
 fn a_node_keeps_only_its_addresses_in_the_node_cidrs() {
     let rules = AdmissionRules { node_cidrs: Some(ranges(&["172.30.2.0/24"])), ..lyon() };
     let name = RecordName::Node(ObjectName::new("n1").unwrap());

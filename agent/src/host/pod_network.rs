@@ -1,0 +1,67 @@
+//! The addresses of a node among the pods.
+
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::IpPrefix;
+
+use super::pod_cidr::PodCidr;
+
+/// Where the addresses of pods come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PodNetwork {
+    Cidr(PodCidr),
+    /// From another CNI. The node's own addresses are its router and its health addresses.
+    Chained {
+        first: IpAddr,
+        /// The IPv6 address of a dual-stack node.
+        second: Option<IpAddr>,
+    },
+}
+
+impl PodNetwork {
+    pub(crate) const fn cidr(self) -> Option<PodCidr> {
+        match self {
+            Self::Cidr(cidr) => Some(cidr),
+            Self::Chained { .. } => None,
+        }
+    }
+
+    /// The ranges of the node, IPv4 first.
+    pub(crate) fn prefixes(self) -> impl Iterator<Item = IpPrefix> {
+        self.cidr().into_iter().flat_map(PodCidr::prefixes)
+    }
+
+    /// The first of [`PodNetwork::routers`].
+    pub(crate) fn router(self) -> IpAddr {
+        match self {
+            Self::Cidr(cidr) => cidr.router(),
+            Self::Chained { first, .. } => first,
+        }
+    }
+
+    /// The sources of the node's own packets to pods, one for each IP family.
+    pub(crate) fn routers(self) -> Vec<IpAddr> {
+        match self {
+            Self::Cidr(cidr) => cidr.of_each_family(cidr.router()).collect(),
+            Self::Chained { first, second } => [first].into_iter().chain(second).collect(),
+        }
+    }
+
+    /// The addresses that other nodes probe, one for each IP family.
+    pub(crate) fn health(self) -> Vec<IpAddr> {
+        self.cidr().map_or_else(|| self.routers(), |cidr| cidr.of_each_family(cidr.health()).collect())
+    }
+
+    /// Whether pods may have addresses of the family of `address`.
+    pub(crate) fn has_family_of(self, address: IpAddr) -> bool {
+        self.routers().iter().any(|router| router.is_ipv4() == address.is_ipv4())
+    }
+
+    pub(crate) fn has_ipv4(self) -> bool {
+        self.router().is_ipv4()
+    }
+
+    pub(crate) fn has_ipv6(self) -> bool {
+        self.routers().iter().any(IpAddr::is_ipv6)
+    }
+}
