@@ -57,7 +57,8 @@ use crate::status::metrics::{NodeMetrics, register_pass_duration};
 use crate::status::report::{ReportSources, Reporter};
 use crate::store::apiservers;
 use crate::store::certificate::{CertificateRenewal, CertificateSource, CertificateState};
-use crate::store::feeds::{self, EVENT_QUEUE_LEN, NumberedEvent, PREFIXES};
+use crate::store::direct_peers::{self, DirectPeers};
+use crate::store::feeds::{self, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
 
 /// Longest wait for the record of a new node.
 const NODE_RECORD_TIMEOUT: Duration = Duration::from_mins(2);
@@ -71,7 +72,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_mins(1);
 /// An agent whose interfaces, programs and sockets are ready. No task runs yet.
 pub struct Agent {
     client: KvClient,
-    store_events: mpsc::Sender<NumberedEvent>,
+    store_events: mpsc::Sender<StoreEvent>,
+    direct_peers: Option<DirectPeers>,
     reconciler: Reconciler,
     view: NodeView,
     prober: HealthProber,
@@ -198,7 +200,11 @@ impl Agent {
         };
         let (proxy, handover) = proxy.inspect_err(failed).ok().unzip();
 
-        let (store_events, events_to_apply) = mpsc::channel(EVENT_QUEUE_LEN);
+        let (mut store_events, events_to_apply) = mpsc::channel(EVENT_QUEUE_LEN);
+        direct_peers::remove_credentials(&config.state_dir);
+        let direct_peers = config
+            .has_direct_peers
+            .then(|| DirectPeers::insert(&mut store_events, local_node(&config), &config.state_dir));
         let (endpoints, endpoint_requests) = EndpointClient::new();
         let (faults, fault_requests) = FaultClient::new();
         let (status, sync_status) = watch::channel(SyncStatus::default());
@@ -295,6 +301,7 @@ impl Agent {
             subnets,
             tunnel_port: (config.routing == Routing::Overlay).then_some(config.ports.tunnel),
             drained_connections,
+            unread_peers: direct_peers.as_ref().map(DirectPeers::problems),
             encryption,
             audited,
             audits_only_host: !config.policy_audit_mode,
@@ -309,6 +316,7 @@ impl Agent {
         Ok(Self {
             client,
             store_events,
+            direct_peers,
             reconciler,
             sockets,
             drained_sockets,
@@ -349,6 +357,9 @@ impl Agent {
             });
         }
         drop(self.store_events);
+        if let Some(direct_peers) = self.direct_peers {
+            tasks.spawn_cancellable("direct peers", direct_peers.run());
+        }
         let prober = self.prober.run(stop.clone());
         tasks.spawn("health probes", async move { prober.await.context("cannot probe other nodes") });
         tasks.spawn_on_own_thread("monitor", async move { self.monitor.run().await });

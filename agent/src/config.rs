@@ -129,6 +129,11 @@ pub struct Args {
         help_heading = "Store"
     )]
     token: Option<PathBuf>,
+    /// Read the stores of connected clusters, instead of the apiserver's copies. The apiserver needs --direct-peers, too
+    ///
+    /// The node then follows those clusters while its own apiserver is down.
+    #[arg(long, env = "LANDBRIDGE_AGENT_DIRECT_PEERS", help_heading = "Store")]
+    direct_peers: bool,
 
     /// Network interfaces that lead to other nodes or to the outside: at most four, separated by commas [default: all with a route]
     ///
@@ -539,6 +544,7 @@ pub struct Config {
     pub(crate) apiservers_file: Option<PathBuf>,
     /// `None` if the files of the certificate are made by hand, or the store has no TLS.
     pub(crate) certificate_source: Option<CertificateSource>,
+    pub(crate) has_direct_peers: bool,
     /// Unix socket of the node API.
     pub socket: PathBuf,
     pub state_dir: PathBuf,
@@ -670,6 +676,7 @@ impl TryFrom<Args> for Config {
             has_kube_proxy_ports: args.kube_proxy_ports && !is_beside_kube_proxy,
             is_beside_kube_proxy,
             other_cni,
+            has_direct_peers: args.direct_peers,
             state_dir: args.places.state_dir,
             status_addresses: args.status_address,
             bpf_dir: args.places.bpf_dir,

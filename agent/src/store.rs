@@ -2,4 +2,5 @@
 
 pub(crate) mod apiservers;
 pub(crate) mod certificate;
+pub(crate) mod direct_peers;
 pub(crate) mod feeds;

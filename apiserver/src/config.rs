@@ -172,6 +172,10 @@ pub struct ServeArgs {
     )]
     pub encryption: bool,
 
+    /// Give the agents the keys for the stores of connected clusters. Agents with --direct-peers read them themselves
+    #[arg(long, env = "LANDBRIDGE_APISERVER_DIRECT_PEERS", help_heading = "Network")]
+    pub direct_peers: bool,
+
     /// Addresses for services of type LoadBalancer, in a network of the nodes, which announce them by ARP and NDP
     /// (repeatable, or separated by commas)
     ///
@@ -452,6 +456,8 @@ pub struct Config {
     pub public_urls: Vec<String>,
     /// Within the cluster.
     pub encryption: EncryptionMode,
+    /// Whether agents may read the stores of peers.
+    pub has_direct_peers: bool,
 }
 
 impl Config {
@@ -559,6 +565,7 @@ impl TryFrom<ServeArgs> for Config {
             cidrs: ClusterCidrs { node_ports: args.node_port_range, ipam: args.ipam, ..cidrs },
             identity_labels: LabelFilter::new(args.identity_labels.iter().map(String::as_str))
                 .context("--identity-labels")?,
+            has_direct_peers: args.direct_peers,
             encryption: if args.encryption { EncryptionMode::On } else { EncryptionMode::Off },
             external_ips: ExternalIps {
                 is_enabled: args.external_ips,
@@ -650,6 +657,7 @@ mod tests {
             identity_labels: vec!["app".to_owned()],
             external_ips: true,
             encryption: false,
+            direct_peers: false,
             public_url: Vec::new(),
             external_ip_cidr: Vec::new(),
             load_balancer_pool: vec![],

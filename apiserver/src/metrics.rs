@@ -18,10 +18,10 @@ use crate::admin::unix_millis;
 use crate::backup::BackupState;
 use crate::peers::PeerStates;
 use crate::peers::key_files::KeyFiles;
-use crate::peers::state::PeerState;
 use crate::pki::Pki;
 use crate::publish::PublisherState;
 use crate::store::{RecordView, StoreMembers, StoreSpace};
+use landbridge_kvstore_peers::state::PeerState;
 
 /// Where the values come from.
 #[derive(Debug)]
@@ -222,7 +222,7 @@ mod tests {
     use landbridge_kvstore_server::engine::{Engine, EngineOptions};
 
     use super::*;
-    use crate::peers::state::Phase;
+    use landbridge_kvstore_peers::state::Phase;
 
     fn scrape(sources: Arc<OnceLock<MetricSources>>) -> String {
         let mut registry = registry("apiserver", "1.0.0");

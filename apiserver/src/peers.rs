@@ -5,29 +5,22 @@
 //!                                deleted ─► purge
 //! ```
 //!
-//! - Peers are not trusted: `admission` decides which of their records are copied.
+//! - Peers are not trusted: [`landbridge_kvstore_peers::admission`] decides which of their records are copied.
 //! - The record of a peer has its endpoints; the client key for them is on the disk of each replica
 //!   (`key_files`).
 //! - The records of an unreachable peer stay. They are purged only after the peer's own record was deleted.
 //! - Only the replica that holds the publisher lock writes to the store.
 //! - Watchers report the node addresses of their peers. `node_owners` decides which peer has each.
 
-pub mod admission;
 pub mod compatibility;
+mod direct;
 mod endpoints;
 pub mod key_files;
 mod last_response;
-pub mod mirror;
-pub mod node_cidrs;
-pub mod node_owners;
-mod pace;
 mod purge;
 mod renewal;
 pub mod shared_keys;
 mod shared_records;
-mod shared_view;
-pub mod state;
-mod watcher;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -37,9 +30,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientOptions, KvClient};
-use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, InvalidClusterId, Keyspace, Node, ObjectName, Origin, Peer,
-};
+use landbridge_kvstore_schema::{ClusterId, ClusterName, InvalidClusterId, Node, ObjectName, Origin, Peer};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval_at};
@@ -47,24 +38,27 @@ use tracing::warn;
 
 pub(crate) use self::purge::mirrored_clusters;
 
-use self::admission::AdmissionRules;
+use self::direct::DirectRecords;
 use self::endpoints::EndpointUpdater;
 use self::last_response::LastResponse;
-use self::node_owners::NodeOwners;
-pub(crate) use self::node_owners::copied_nodes;
-use self::pace::Pace;
-pub(crate) use self::pace::interval_for;
 use self::renewal::Renewal;
 use self::shared_keys::SharedKeys;
 use self::shared_records::RecordCopier;
-use self::shared_view::SharedWatcher;
-use self::state::{PeerState, Phase};
-use self::watcher::PeerWatcher;
-pub(crate) use self::watcher::mirrored_config;
 use crate::objects::LatestObjects;
-use crate::objects::addresses::{Addresses, AddressesByCluster, ClusterCidrs};
+use crate::objects::addresses::{ClusterCidrs, local_addresses};
 use crate::pki::store_name;
 use crate::store::{LocalRecords, Records, client_files, wait_for_records};
+use landbridge_kvstore_peers::addresses::AddressesByCluster;
+use landbridge_kvstore_peers::admission::AdmissionRules;
+use landbridge_kvstore_peers::node_owners::NodeOwners;
+pub(crate) use landbridge_kvstore_peers::node_owners::copied_nodes;
+use landbridge_kvstore_peers::pace::Pace;
+pub(crate) use landbridge_kvstore_peers::pace::interval_for;
+use landbridge_kvstore_peers::shared_view::SharedWatcher;
+use landbridge_kvstore_peers::state::{PeerState, Phase};
+use landbridge_kvstore_peers::watcher::PeerWatcher;
+pub(crate) use landbridge_kvstore_peers::watcher::mirrored_config;
+use landbridge_kvstore_schema::Addresses;
 
 /// Timeout of one request to a peer's store.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,6 +75,8 @@ pub struct PeersContext {
     pub records: LocalRecords,
     /// Client keys for the stores of peers.
     pub keys: SharedKeys,
+    /// Whether agents get them, to read these stores themselves.
+    pub has_direct_peers: bool,
     /// Whether this replica holds the publisher lock.
     pub is_publisher: watch::Receiver<bool>,
 }
@@ -117,6 +113,7 @@ async fn watch_peers(
         running: BTreeMap::new(),
         states,
         is_purge_due: true,
+        direct: DirectRecords::default(),
         clusters: Arc::default(),
         node_owners: Arc::default(),
         peers: None,
@@ -161,6 +158,7 @@ struct PeerWatchers {
     running: BTreeMap<ClusterName, RunningWatcher>,
     states: watch::Sender<BTreeMap<ClusterName, watch::Receiver<PeerState>>>,
     is_purge_due: bool,
+    direct: DirectRecords,
     clusters: Arc<AddressesByCluster>,
     node_owners: Arc<NodeOwners>,
     /// The peers for which rules and owners were computed. `None` if they have to be computed again.
@@ -206,12 +204,12 @@ impl PeerWatchers {
         }
         let has_new_owners = self.update_node_owners(&peers.records, has_new_peers);
         let objects = self.context.objects.borrow().clone();
-        let local =
-            Addresses::of_local_cluster(&self.context.cidrs, objects.as_deref(), nodes.records.values());
+        let local = local_addresses(&self.context.cidrs, objects.as_deref(), nodes.records.values());
         let has_new_addresses = self.clusters.get(&self.context.origin.keyspace.cluster) != Some(&local);
         if has_new_peers || has_new_owners || has_new_addresses {
             self.update_watchers(peers, local);
         }
+        self.direct.write(&self.context, &peers.records, &self.clusters, &self.node_owners).await;
         self.purge_former_peers(peers).await;
         Ok(())
     }
@@ -242,7 +240,12 @@ impl PeerWatchers {
             self.clusters = Arc::new(clusters.into());
         }
         for (name, peer) in &peers.records {
-            let rules = match self.admission_rules(name, peer) {
+            let rules = match AdmissionRules::new(
+                (name, peer),
+                self.context.origin.cluster_id.max_clusters(),
+                &self.clusters,
+                &self.node_owners,
+            ) {
                 Ok(rules) => rules,
                 Err(error) => {
                     warn!(cluster = %name, error = chain(&error), "peer ignored, its ID is invalid");
@@ -319,18 +322,6 @@ impl PeerWatchers {
         ClusterId::new(peer.id.into(), self.context.origin.cluster_id.max_clusters())
     }
 
-    /// Returns the admission rules for a peer.
-    fn admission_rules(&self, name: &ClusterName, peer: &Peer) -> Result<AdmissionRules, InvalidClusterId> {
-        Ok(AdmissionRules {
-            origin: Origin { keyspace: Keyspace::state(name.clone()), cluster_id: self.cluster_id(peer)? },
-            pod_cidrs: peer.pod_cidrs.clone(),
-            node_cidrs: peer.node_cidrs.clone(),
-            encryption: peer.encryption,
-            clusters: Arc::clone(&self.clusters),
-            node_owners: Arc::clone(&self.node_owners),
-        })
-    }
-
     fn start(&self, name: &ClusterName, peer: &Peer, rules: AdmissionRules) -> RunningWatcher {
         let (claimed_sender, claimed_nodes) = watch::channel(None);
         let (rules, rules_receiver) = watch::channel(rules);
@@ -386,7 +377,7 @@ impl PeerWatchers {
                 let watcher = PeerWatcher {
                     name: name.clone(),
                     peer_store: client,
-                    local_store: self.context.local_store.clone(),
+                    destination: self.context.local_store.clone(),
                     rules: rules_receiver,
                     may_write: self.may_write.subscribe(),
                     state: state_sender,
@@ -453,4 +444,20 @@ impl PeerWatchers {
 /// The fields that a watcher cannot change while it runs.
 fn connection(peer: &Peer) -> (u16, &[String], &str) {
     (peer.id, &peer.endpoints, &peer.ca_certificate)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use landbridge_kvstore_schema::{AddressType, Node, NodeAddress};
+
+    pub(crate) fn node(name: &str, internal: &str, range: &str) -> Node {
+        Node {
+            addresses: vec![NodeAddress {
+                address_type: AddressType::InternalIp,
+                ip: internal.parse().unwrap(),
+            }],
+            ipv4_pod_cidrs: vec![range.parse().unwrap()],
+            ..Node::new(name.parse().unwrap())
+        }
+    }
 }

@@ -135,6 +135,7 @@ impl Apiserver {
             objects: objects.clone(),
             records: records.clone(),
             keys: keys.clone(),
+            has_direct_peers: config.has_direct_peers,
             is_publisher: publishing.is_publisher.clone(),
         };
         let (peer_tasks, peer_states) = start_peers(context, copies);

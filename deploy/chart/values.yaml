@@ -19,6 +19,9 @@ clustermesh:
       annotations: {}
     # Where other clusters reach the store through NAT, such as `https://203.0.113.7:2479`. It replaces the addresses above
     publicURLs: []
+    kvstoremesh:
+      # `false`: each agent reads the stores of connected clusters itself, also while the apiservers are down
+      enabled: true
 
 ipam:
   # `kubernetes`: nodes use their range in `spec.podCIDRs`, if they have one. `cluster-pool`: never. You cannot change it later

@@ -6,6 +6,7 @@ mod certificates;
 mod control_plane;
 mod crash;
 mod datapath;
+mod direct_peers;
 mod dns_policies;
 mod documents;
 mod encryption;

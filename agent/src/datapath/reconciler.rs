@@ -34,7 +34,7 @@ use landbridge_agent_mesh::{
 use landbridge_bpf_loader::{Datapath, DatapathError};
 use landbridge_daemon::chain;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
-use landbridge_kvstore_client::FeedEvent;
+use landbridge_kvstore_client::{FeedEvent, Write};
 use landbridge_kvstore_schema::{FailoverReport, IpPrefix, Keyspace, NamespacedName, WireGuardKind};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
@@ -54,7 +54,7 @@ use crate::host::heap;
 use crate::host::netlink::{Netlink, Notifications};
 use crate::host::node_network::{NodeNetwork, Uplinks};
 use crate::host::routes::{Route, RouteTable};
-use crate::store::feeds::{NumberedEvent, PREFIXES};
+use crate::store::feeds::{PREFIXES, StoreEvent};
 
 /// Store events per batch.
 const BATCH_LEN: usize = 4096;
@@ -123,7 +123,7 @@ pub(crate) type NewWireGuard = (WireGuardKind, oneshot::Sender<Result<(), Datapa
 
 /// Queues and values that the reconciler reads.
 pub(crate) struct Inputs {
-    pub(crate) store_events: mpsc::Receiver<NumberedEvent>,
+    pub(crate) store_events: mpsc::Receiver<StoreEvent>,
     pub(crate) endpoint_requests: mpsc::Receiver<EndpointRequest>,
     pub(crate) fault_requests: mpsc::Receiver<FaultRequest>,
     pub(crate) queries: mpsc::Receiver<Query>,
@@ -261,8 +261,12 @@ impl Reconciler {
                     true
                 }
                 _ = inputs.store_events.recv_many(&mut batch, BATCH_LEN), if !feeds_ended => {
-                    for (feed, event) in batch.drain(..) {
-                        self.handle_store_event(feed, event);
+                    for event in batch.drain(..) {
+                        match event {
+                            StoreEvent::Feed(feed, event) => self.handle_store_event(feed, event),
+                            StoreEvent::Direct(Write::Put { key, value }) => self.apply_record(&key, Some(&value)),
+                            StoreEvent::Direct(Write::Delete { key }) => self.apply_record(&key, None),
+                        }
                     }
                     self.notice_pod_cidr();
                     false

@@ -218,7 +218,9 @@ fn status(error: &EndpointError) -> Status {
             Status::already_exists(message)
         }
         EndpointError::Unknown(_) => Status::not_found(message),
-        EndpointError::Broken { .. } | EndpointError::Allocate(AllocateError::Chaining) => Status::failed_precondition(message),
+        EndpointError::Broken { .. } | EndpointError::Allocate(AllocateError::Chaining) => {
+            Status::failed_precondition(message)
+        }
         EndpointError::Interface(_) | EndpointError::Datapath(_) | EndpointError::State(_) => {
             Status::internal(message)
         }

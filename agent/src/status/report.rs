@@ -69,6 +69,8 @@ pub(crate) struct ReportSources {
     /// Whether that is limited to host policies.
     pub(crate) audits_only_host: bool,
     pub(crate) maps: MapPressure,
+    /// Why this node cannot read the stores of peers. `None` if it should not.
+    pub(crate) unread_peers: Option<watch::Receiver<Vec<String>>>,
     pub(crate) aborted_connections: watch::Receiver<u64>,
     pub(crate) drained_connections: watch::Receiver<Option<DrainedConnections>>,
     pub(crate) encryption: watch::Receiver<EncryptionReport>,
@@ -229,7 +231,12 @@ impl ReportSources {
             drops: drops.into_iter().map(drop_count).collect(),
             maps,
             unwritten: BTreeMap::new(),
-            problems: status.problems.to_vec(),
+            problems: status
+                .problems
+                .iter()
+                .cloned()
+                .chain(self.unread_peers.iter().flat_map(|problems| problems.borrow().clone()))
+                .collect(),
             failovers: BTreeMap::clone(&status.failovers),
             has_own_path_fault: health.quality.is_own_fault,
             services: self.view.service_health().reports.clone(),

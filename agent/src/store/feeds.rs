@@ -7,7 +7,7 @@ mod kept_records;
 
 use std::future::pending;
 
-use landbridge_kvstore_client::{FeedEvent, KvClient};
+use landbridge_kvstore_client::{FeedEvent, KvClient, Write};
 use tokio::sync::mpsc;
 
 use self::kept_records::KeptRecords;
@@ -25,16 +25,22 @@ pub(crate) const PREFIXES: [&str; 6] = [
 /// Store events that wait for the reconciler. When the queue is full, the feeds wait.
 pub(crate) const EVENT_QUEUE_LEN: usize = 4096;
 
-/// An event with the index of its feed in [`PREFIXES`].
-pub(crate) type NumberedEvent = (usize, FeedEvent);
+/// A change of the records that the agent uses.
+#[derive(Debug)]
+pub(crate) enum StoreEvent {
+    /// With the index of its feed in [`PREFIXES`].
+    Feed(usize, FeedEvent),
+    /// From the store of a peer, with the key that its copy has.
+    Direct(Write),
+}
 
 /// Sends the events of feed `number` to the reconciler.
-pub(crate) async fn run(client: KvClient, number: usize, events: mpsc::Sender<NumberedEvent>) {
+pub(crate) async fn run(client: KvClient, number: usize, events: mpsc::Sender<StoreEvent>) {
     let mut feed = client.feed(PREFIXES[number]);
     let mut kept = KeptRecords::default();
     while let Some(event) = feed.next().await {
         for event in kept.filter(event) {
-            if events.send((number, event)).await.is_err() {
+            if events.send(StoreEvent::Feed(number, event)).await.is_err() {
                 // The reconciler has ended. Its error has to be the first that the agent sees.
                 return pending().await;
             }

@@ -30,12 +30,13 @@ use super::node_cidrs::Trust;
 use super::status::collect::reports;
 use super::store_endpoints::{service_urls, url_of};
 use crate::config::ObjectSource;
-use crate::objects::addresses::{Addresses, Ipam, url_host};
+use crate::objects::addresses::{Ipam, local_addresses, url_host};
 use crate::peers::compatibility::{ClusterDescription, LocalCluster, conflicts, network_conflict};
 use crate::peers::{copied_nodes, mirrored_clusters};
 use crate::pki::Certificate;
 use crate::pki::user::User;
 use crate::store::revocation;
+use landbridge_kvstore_schema::Addresses;
 
 /// Default time until an unconfirmed peer or reader is deleted.
 const CONFIRM_TIMEOUT_SECONDS: u32 = 120;
@@ -374,7 +375,7 @@ impl AdminContext {
 
     fn addresses(&self, nodes: &BTreeMap<ObjectName, Node>) -> Addresses {
         let objects = self.objects.borrow().clone();
-        Addresses::of_local_cluster(&self.config.cidrs, objects.as_deref(), nodes.values())
+        local_addresses(&self.config.cidrs, objects.as_deref(), nodes.values())
     }
 
     /// Checks that this cluster has one CA only: a new peer would trust the wrong one.

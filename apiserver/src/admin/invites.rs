@@ -31,9 +31,9 @@ use super::error::AdminError;
 use super::store_endpoints::url_of;
 use super::{AdminContext, node_cidrs};
 use crate::objects::addresses::url_host;
-use crate::peers::node_cidrs::merged;
 use crate::pki::checksum::sha256;
 use crate::store::has_record;
+use landbridge_kvstore_peers::node_cidrs::merged;
 
 /// Says what a token is, for people who find one.
 const TOKEN_PREFIX: &str = "landbridge-invite-";

@@ -1,4 +1,4 @@
-//! Sets and changes the [CIDRs in which a peer may have nodes](crate::peers::node_cidrs).
+//! Sets and changes the [CIDRs in which a peer may have nodes](landbridge_kvstore_peers::node_cidrs).
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::AdminContext;
 use super::error::AdminError;
 use crate::objects::addresses::comma_separated;
 use crate::peers::compatibility::ClusterDescription;
-use crate::peers::node_cidrs::{
+use landbridge_kvstore_peers::node_cidrs::{
     MAX_INVITED_CIDRS, allows, default_cidr, is_private, merged, needed_addresses,
 };
 

@@ -31,7 +31,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::backends::{Backend, Backends};
-use crate::peers::state::PeerState;
+use landbridge_kvstore_peers::state::PeerState;
 
 /// All inputs of a status response.
 #[derive(Clone, Debug)]

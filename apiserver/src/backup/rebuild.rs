@@ -26,10 +26,10 @@ use tracing::{info, warn};
 
 use super::documents::Document;
 use crate::objects::addresses::comma_separated;
-use crate::peers::admission::KINDS;
 use crate::peers::mirrored_config;
 use crate::store::users::Admission;
 use crate::store::{RecordView, wait_for_records};
+use landbridge_kvstore_peers::admission::KINDS;
 
 const RESTORING: &[u8] = b"restoring";
 const PUBLISHING: &[u8] = b"publishing";

@@ -16,8 +16,9 @@ use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::{ClusterId, ClusterName, Family, IpPrefix, Peer};
 
 pub use self::description::{ClusterDescription, InvalidDescription};
-use crate::objects::addresses::{Addresses, comma_separated, overlap, url_host};
+use crate::objects::addresses::{comma_separated, overlap, url_host};
 use crate::pki::Certificate;
+use landbridge_kvstore_schema::Addresses;
 
 /// This cluster, with everything that must not conflict with a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]

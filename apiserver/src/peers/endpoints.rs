@@ -11,11 +11,11 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::REQUEST_TIMEOUT;
-use super::pace::Pace;
 use super::shared_keys::{SharedKeys, SharedKeysError};
-use super::shared_view::{self, SharedView};
 use crate::objects::addresses::{comma_separated, url_host};
 use crate::store::RecordView;
+use landbridge_kvstore_peers::pace::Pace;
+use landbridge_kvstore_peers::shared_view::{self, SharedView};
 
 /// Known addresses stay in use while this number of them is valid.
 const ENOUGH: usize = 3;

@@ -5,7 +5,7 @@
 //!                       key.pem  certificate.pem  ca.pem         in use
 //! ```
 //!
-//! - A private key leaves its directory only encrypted, for other replicas (`shared_keys`).
+//! - A private key leaves its directory encrypted, for other replicas (`shared_keys`). Agents get it only with `--direct-peers`.
 //! - The three files change together: a complete new directory replaces the old one atomically. A renewal
 //!   changes the certificate alone. If the peer replaces its CA, `ca.pem` has both, first the new one.
 
@@ -36,9 +36,9 @@ const ABANDONED_AFTER: Duration = Duration::from_hours(1);
 /// The key that is in use for a peer, with its certificate and the peer's CA certificate, all in PEM format.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerKey {
-    key: String,
-    certificate: String,
-    ca: String,
+    pub(super) key: String,
+    pub(super) certificate: String,
+    pub(super) ca: String,
 }
 
 /// The directory with the keys for all peers.

@@ -9,7 +9,7 @@ use landbridge_kvstore_schema::{Area, ClusterName, LandbridgeKey, rfc3339};
 use tokio::sync::watch;
 use tracing::debug;
 
-use super::state::PeerState;
+use landbridge_kvstore_peers::state::PeerState;
 
 /// The record exists while the peer does not respond.
 pub(super) fn last_response_key(peer: &ClusterName) -> String {

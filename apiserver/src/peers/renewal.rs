@@ -23,13 +23,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::key_files::KeyFilesError;
-use super::pace::{CHECK_INTERVAL, Pace};
 use super::shared_keys::{SharedKeys, SharedKeysError};
-use super::shared_view::{self, SharedView};
 use crate::pki::user::User;
 use crate::pki::{Certificate, RequestError};
 use crate::store::RecordView;
 use crate::store::revocation;
+use landbridge_kvstore_peers::pace::{CHECK_INTERVAL, Pace};
+use landbridge_kvstore_peers::shared_view::{self, SharedView};
 
 /// Renews the certificates between this cluster and one peer.
 pub(super) struct Renewal {

@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::admission::{admit_client_view, admit_drains, admit_wanted_labels};
-use super::shared_view::{SharedValue, SharedView};
-use super::state::PeerState;
+use landbridge_kvstore_peers::admission::{admit_client_view, admit_drains, admit_wanted_labels};
+use landbridge_kvstore_peers::shared_view::{SharedValue, SharedView};
+use landbridge_kvstore_peers::state::PeerState;
 
 #[derive(Clone, Copy, Debug)]
 enum Record {

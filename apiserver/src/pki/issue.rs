@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use landbridge_api::certificates::hubble_names;
-use landbridge_kvstore_schema::ClusterName;
+use landbridge_kvstore_schema::{ClusterName, store_name};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose, IsCa,
     KeyUsagePurpose, SerialNumber,
@@ -89,11 +89,6 @@ pub(super) fn client(user: &str, validity: Duration, now: SystemTime) -> Result<
     let mut params = params(user, validity, now, &[])?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     Ok(params)
-}
-
-/// Returns the name that the server certificate of a cluster's store always has, as with Cilium.
-pub fn store_name(cluster: &ClusterName) -> String {
-    format!("{cluster}.mesh.cilium.io")
 }
 
 /// Returns `hosts`, the loopback addresses, and the names that Cilium uses for the store and Hubble Relay.

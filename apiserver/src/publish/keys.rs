@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    Area, ClientKey, Keyspace, NamespacedName, Policy, RetiredKeys, SharedFacts, WantedLabels,
+    Area, ClientKey, DirectPeer, Keyspace, NamespacedName, Policy, RetiredKeys, SharedFacts, WantedLabels,
     cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix,
     service_address_prefix, synced_prefix,
 };
@@ -39,6 +39,7 @@ impl ProtectedRecords {
         self.everything
             || is_local_traffic_key(key)
             || WantedLabels::copies().contains(key.as_bytes())
+            || DirectPeer::prefix().contains(key.as_bytes())
             || key == RetiredKeys::key().to_string()
             || ClientKey::revoked().contains(key.as_bytes())
             || (!self.policies.is_empty() && policy().is_some_and(|policy| self.policies.contains(&policy)))

@@ -89,7 +89,7 @@ pub use nodes::Nodes;
 #[cfg(feature = "trial")]
 pub use object::Build;
 #[cfg(feature = "trial")]
-pub use pinned_ipcache::PinnedIpcache;
+pub use pinned_ipcache::{PinnedIpcache, pinned_entries};
 #[cfg(feature = "trial")]
 pub use pinned_memory::pinned_memory;
 pub use proxy_maps::ProxyMaps;

@@ -1,13 +1,20 @@
-//! Reads the ipcache of a datapath that another process writes. For benchmarks.
+//! Reads the maps of a datapath that another process writes. For benchmarks and tests.
 
+use std::collections::BTreeSet;
+use std::fmt::Debug;
 use std::path::Path;
 
-use landbridge_bpf_maps::{Address, IpcacheEntry};
+use aya::maps::{Map, MapData};
+use landbridge_bpf_maps::{Address, CidrKey, IpcacheEntry, PolicyEntry, PolicyKey};
 
 use crate::error::MapError;
 use crate::ipcache::Ipcache;
-use crate::map_specs::{IPCACHE, IPCACHE_REST};
-use crate::typed_map::Entries as _;
+use crate::map_specs::{
+    self, BACKENDS, CIDRS, ENCRYPTED, IPCACHE, IPCACHE_REST, MAGLEV, POLICY, ROUTERS, SERVICES,
+};
+use crate::mmap_array::MmapArray;
+use crate::services::{ServiceMaps, Services};
+use crate::typed_map::{Entries as _, KernelMap};
 use crate::upgrade::{self, MAPS};
 
 /// The ipcache of a running datapath, until it grows.
@@ -31,4 +38,33 @@ impl PinnedIpcache {
     pub fn get(&self, address: &Address) -> Result<Option<IpcacheEntry>, MapError> {
         self.0.get(address)
     }
+}
+
+/// Returns a line for each entry of the maps that depend on other clusters: addresses, CIDRs, policies and services.
+///
+/// # Errors
+/// [`MapError`] if a map cannot be read.
+pub fn pinned_entries(pins: &Path) -> Result<BTreeSet<String>, MapError> {
+    fn lines(entries: impl IntoIterator<Item = impl Debug>) -> Vec<String> {
+        entries.into_iter().map(|entry| format!("{entry:?}")).collect()
+    }
+    let folder = upgrade::directory(pins).join(MAPS);
+    let len = |name| Ok::<_, MapError>(map_specs::read(name, &folder.join(name))?.max_entries);
+    let open = |name| MapData::from_pin(folder.join(name)).map_err(MapError::reading(name));
+    let services = ServiceMaps::new(
+        KernelMap::new(SERVICES, 0, Map::HashMap(open(SERVICES)?))?,
+        MmapArray::new(BACKENDS, len(BACKENDS)?, &Map::Array(open(BACKENDS)?))?,
+        MmapArray::new(MAGLEV, len(MAGLEV)?, &Map::Array(open(MAGLEV)?))?,
+    )?;
+    let all = [
+        lines(PinnedIpcache::open(pins)?.0.entries()?),
+        lines(KernelMap::<CidrKey, IpcacheEntry>::new(CIDRS, 0, Map::LpmTrie(open(CIDRS)?))?.entries()?),
+        lines(KernelMap::<CidrKey, u32>::new(ENCRYPTED, 0, Map::LpmTrie(open(ENCRYPTED)?))?.entries()?),
+        lines(KernelMap::<Address, Address>::new(ROUTERS, 0, Map::HashMap(open(ROUTERS)?))?.entries()?),
+        lines(KernelMap::<PolicyKey, PolicyEntry>::new(POLICY, 0, Map::LpmTrie(open(POLICY)?))?.entries()?),
+        lines(
+            services.map(|mut maps| Services { maps: &mut maps }.entries()).transpose()?.unwrap_or_default(),
+        ),
+    ];
+    Ok(all.into_iter().flatten().collect())
 }

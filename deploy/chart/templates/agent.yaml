@@ -74,6 +74,7 @@ spec:
             - {name: LANDBRIDGE_AGENT_KUBE_PROXY_PORTS, value: "true"}
             - {name: LANDBRIDGE_AGENT_KUBE_PROXY_REPLACEMENT, value: {{ include "landbridge.replacesKubeProxy" . | quote }}}
             - {name: LANDBRIDGE_AGENT_CHAINED, value: {{ include "landbridge.isChained" . | quote }}}
+            - {name: LANDBRIDGE_AGENT_DIRECT_PEERS, value: {{ not .Values.clustermesh.apiserver.kvstoremesh.enabled | quote }}}
             - {name: LANDBRIDGE_AGENT_MIGRATION, value: {{ .Values.migration.enabled | quote }}}
             - {name: LANDBRIDGE_AGENT_CLUSTER, value: {{ toJson .Values.cluster.name }}}
             - {name: LANDBRIDGE_AGENT_CLUSTER_ID, value: {{ .Values.cluster.id | quote }}}

@@ -160,6 +160,7 @@ spec:
             {{- if .Values.clustermesh.apiserver.publicURLs }}
             - {name: LANDBRIDGE_APISERVER_PUBLIC_URL, value: {{ join "," .Values.clustermesh.apiserver.publicURLs | quote }}}
             {{- end }}
+            - {name: LANDBRIDGE_APISERVER_DIRECT_PEERS, value: {{ not .Values.clustermesh.apiserver.kvstoremesh.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_ENCRYPTION, value: {{ .Values.encryption.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_EXTERNAL_IPS, value: {{ .Values.externalIPs.enabled | quote }}}
             {{- if .Values.externalIPs.cidrs }}

@@ -20,14 +20,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
-    AddressType, ClientView, ClusterName, ClusterService, Drains, EncryptionMode, Identity, IpIdentityPair,
-    IpPrefix, Kind, LandbridgeRecord, Node, NodeAddress, Origin, RecordError, RecordName, Rejection,
-    WantedLabels,
+    AddressType, ClientView, ClusterId, ClusterName, ClusterService, Drains, EncryptionMode, Identity,
+    InvalidClusterId, IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters, Node,
+    NodeAddress, Origin, Peer, RecordError, RecordName, Rejection, WantedLabels,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
 use super::node_owners::NodeOwners;
-use crate::objects::addresses::{AddressesByCluster, comma_separated, contains, is_host_range};
+use crate::addresses::{AddressesByCluster, comma_separated, contains, is_host_range};
 
 /// Kinds of records that are copied from peers.
 pub const KINDS: [Kind; 4] = [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services];
@@ -100,7 +100,7 @@ pub fn admit_drains(value: &[u8]) -> Result<Vec<u8>, RecordError> {
 }
 
 /// Returns what a peer says about the drains of this cluster, unless that is malformed or too large.
-pub(super) fn admit_client_view(value: &[u8]) -> Option<ClientView> {
+pub fn admit_client_view(value: &[u8]) -> Option<ClientView> {
     let view = ClientView::decode("", value.get(..MAX_DRAINS_BYTES).unwrap_or(value)).ok()?;
     (view.behind.len() <= ClientView::MAX_NODES).then_some(view)
 }
@@ -109,7 +109,7 @@ pub(super) fn admit_client_view(value: &[u8]) -> Option<ClientView> {
 ///
 /// # Errors
 /// [`RecordError`] if the peer's record is malformed.
-pub(super) fn admit_wanted_labels(value: &[u8]) -> Result<Vec<u8>, RecordError> {
+pub fn admit_wanted_labels(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     let wanted = WantedLabels::decode(&WantedLabels::key().to_string(), value)?;
     Ok(WantedLabels::limited(wanted.keys, WantedLabels::MAX_KEYS).encode())
 }
@@ -249,7 +249,7 @@ fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusa
 }
 
 /// The addresses at which other nodes reach a node.
-pub(super) fn underlay_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+pub fn underlay_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     let addresses = node.addresses.iter();
     addresses
         .filter(|address| address.address_type != AddressType::CiliumInternalIp)
@@ -257,6 +257,29 @@ pub(super) fn underlay_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
 }
 
 impl AdmissionRules {
+    /// The rules for the peer `name` in a mesh of at most `max_clusters`.
+    ///
+    /// # Errors
+    /// If its ID is too large for this mesh.
+    pub fn new(
+        (name, peer): (&ClusterName, &Peer),
+        max_clusters: MaxClusters,
+        clusters: &Arc<AddressesByCluster>,
+        node_owners: &Arc<NodeOwners>,
+    ) -> Result<Self, InvalidClusterId> {
+        Ok(Self {
+            origin: Origin {
+                keyspace: Keyspace::state(name.clone()),
+                cluster_id: ClusterId::new(peer.id.into(), max_clusters)?,
+            },
+            pod_cidrs: peer.pod_cidrs.clone(),
+            node_cidrs: peer.node_cidrs.clone(),
+            encryption: peer.encryption,
+            clusters: Arc::clone(clusters),
+            node_owners: Arc::clone(node_owners),
+        })
+    }
+
     /// The CIDRs and node addresses of other clusters that overlap the peer's pod CIDRs. Usually there are none.
     pub(super) fn pod_ranges_of_others(&self) -> impl Iterator<Item = (&ClusterName, IpPrefix)> {
         self.pod_cidrs.iter().flat_map(|cidr| self.clusters.overlaps(cidr, &self.origin.keyspace.cluster))

@@ -17,7 +17,7 @@ use std::sync::LazyLock;
 use landbridge_kvstore_schema::{AddressType, IpPrefix, Node};
 
 use super::admission::underlay_addresses;
-use crate::objects::addresses::contains;
+use crate::addresses::contains;
 
 /// Maximum number of CIDRs that an invited cluster chooses for itself.
 pub const MAX_INVITED_CIDRS: usize = 64;
@@ -77,7 +77,7 @@ pub fn allows(cidrs: &[IpPrefix], address: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::objects::addresses::comma_separated;
+    use crate::addresses::comma_separated;
 
     #[test]
     fn a_node_gets_its_subnet_within_limits() {

@@ -88,7 +88,10 @@ fn release_oldest(owners: &mut BTreeMap<IpAddr, Owner>) {
 }
 
 /// Reads the node addresses of a peer from the copy of its records in the local store.
-pub(crate) async fn copied_nodes(
+///
+/// # Errors
+/// If the store does not answer.
+pub async fn copied_nodes(
     local_store: &KvClient,
     peer: &ClusterName,
     cluster_id: ClusterId,

@@ -2,7 +2,7 @@
 //!
 //! - With many peers, each is polled less often. Records do not wait for this: watches deliver them.
 //! - Requests are sent at whole seconds since the start. A wake-up of the process costs more than a request.
-//! - The ID of a peer decides in which second of an interval it has its turn. So about [`GROUP_LEN`] peers share a second.
+//! - The ID of a peer decides in which second of an interval it has its turn. So about `GROUP_LEN` peers share a second.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The shortest interval of probes of a peer's store.
-pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest interval of checks of a peer's config, addresses and certificates.
-pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest time after which a watch without events is asked for its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 /// A renewal needs two checks. The shortest certificates, of 10 minutes, leave 200 s for it.
@@ -22,7 +22,7 @@ const GROUP_LEN: usize = 25;
 
 /// Computes the times of requests to one peer.
 #[derive(Clone, Debug)]
-pub(super) struct Pace {
+pub struct Pace {
     pub peer_count: watch::Receiver<usize>,
     /// The same for all peers.
     pub start: Instant,
@@ -31,16 +31,16 @@ pub(super) struct Pace {
 
 impl Pace {
     /// The time of the next probe, if the last one began at `last`.
-    pub(super) fn next_probe(&self, last: Instant) -> Instant {
+    pub fn next_probe(&self, last: Instant) -> Instant {
         self.next_turn(last, self.stretched(PROBE_INTERVAL))
     }
 
     /// Likewise for checks.
-    pub(super) fn next_check(&self, last: Instant) -> Instant {
+    pub fn next_check(&self, last: Instant) -> Instant {
         self.next_turn(last, self.stretched(CHECK_INTERVAL))
     }
 
-    pub(super) fn progress_interval(&self) -> Duration {
+    pub fn progress_interval(&self) -> Duration {
         self.stretched(PROGRESS_INTERVAL)
     }
 
@@ -57,7 +57,7 @@ impl Pace {
 }
 
 /// Returns the interval of a task in a mesh with this many `peers`. With few of them, it is `shortest`.
-pub(crate) fn interval_for(peers: usize, shortest: Duration) -> Duration {
+pub fn interval_for(peers: usize, shortest: Duration) -> Duration {
     let groups = u32::try_from(peers.div_ceil(GROUP_LEN).max(1)).unwrap_or(u32::MAX);
     shortest.saturating_mul(groups).min(MAX_INTERVAL)
 }

@@ -27,13 +27,13 @@ const STABLE_TIME: Duration = Duration::from_secs(10);
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The last known records of a peer. `None` until they were listed once.
-pub(super) type SharedView = watch::Receiver<Option<SharedRecords>>;
+pub type SharedView = watch::Receiver<Option<SharedRecords>>;
 
 /// A value as the peer has written it. `None` if it has no such record.
-pub(super) type SharedValue = Option<Arc<[u8]>>;
+pub type SharedValue = Option<Arc<[u8]>>;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct SharedRecords {
+pub struct SharedRecords {
     /// `false` after the watch has failed, until the next list is complete.
     pub is_current: bool,
     pub drains: SharedValue,
@@ -48,17 +48,17 @@ pub(super) struct SharedRecords {
 }
 
 /// Returns the records, unless they may be outdated.
-pub(super) fn current(view: &SharedView) -> Option<SharedRecords> {
+pub fn current(view: &SharedView) -> Option<SharedRecords> {
     view.borrow().clone().filter(|records| records.is_current)
 }
 
 /// Waits until the records are current, or are no longer watched.
-pub(super) async fn wait_until_current(view: &mut SharedView) {
+pub async fn wait_until_current(view: &mut SharedView) {
     let _ = view.wait_for(|records| records.as_ref().is_some_and(|records| records.is_current)).await;
 }
 
 /// Watches the records of one peer.
-pub(super) struct SharedWatcher {
+pub struct SharedWatcher {
     pub peer: ClusterName,
     /// This cluster.
     pub cluster: ClusterName,
@@ -70,7 +70,7 @@ pub(super) struct SharedWatcher {
 
 impl SharedWatcher {
     /// Runs until the future is dropped.
-    pub(super) async fn run(self) {
+    pub async fn run(self) {
         let prefix = Area::Shared.prefix();
         let mut pause = Duration::ZERO;
         loop {

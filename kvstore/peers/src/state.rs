@@ -69,7 +69,7 @@ impl PeerState {
     }
 
     /// Notes that the outage has begun before the watcher, unless the peer has responded since.
-    pub(super) fn extend_outage(&mut self, last_response: Instant) {
+    pub fn extend_outage(&mut self, last_response: Instant) {
         if let (None, Some(outage)) = (self.last_response, &mut self.outage) {
             (self.last_response, outage.since) = (Some(last_response), last_response);
         }

@@ -1,7 +1,7 @@
-//! Watches the store of one peer and copies its records into the local store.
+//! Watches the store of one peer and copies its records to a [`Destination`].
 //!
 //! ```text
-//! check config ─► wait for canaries ─► watch cilium/state/ ─► Mirror ─ writes ─► local store
+//! check config ─► wait for canaries ─► watch cilium/state/ ─► Mirror ─ writes ─► Destination
 //!  name and ID     all records          list, then changes    admission           config, records, canaries
 //!  as agreed       published
 //!
@@ -13,24 +13,24 @@
 //! - The config is written first and the canaries last, so that agents never take an incomplete copy for a
 //!   complete one.
 //! - After a failed write, a full sync compares all records with the copy and repairs it.
-//! - Only the replica that holds the publisher lock writes. The others watch as well, ready to take over.
+//! - Of the apiservers, only the one with the publisher lock writes. The others watch as well, ready to take over.
 
+mod destination;
 mod records;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use landbridge_daemon::chain;
-use landbridge_kvstore_client::{ClientError, Creation, FeedEvent, KvClient};
-use landbridge_kvstore_schema::{
-    ClusterConfig, ClusterName, Keyspace, cluster_config_key, lost_cache_key, rfc3339, synced_prefix,
-};
+use landbridge_kvstore_client::{ClientError, FeedEvent, KvClient};
+use landbridge_kvstore_schema::{ClusterConfig, ClusterName, cluster_config_key, synced_prefix};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{info, warn};
 
-pub(crate) use self::records::mirrored_config;
+pub use self::destination::Destination;
+pub use self::records::mirrored_config;
 use self::records::{ListState, PeerRecords, TooManyRecords};
 use super::admission::{AdmissionRules, KINDS};
 use super::pace::{PROBE_INTERVAL, Pace};
@@ -47,12 +47,12 @@ const MAX_CANARIES: usize = 1_000;
 const STATE_PREFIX: &str = "cilium/state/";
 
 /// Watches one peer and copies its records.
-pub(super) struct PeerWatcher {
+pub struct PeerWatcher<D> {
     pub name: ClusterName,
     pub peer_store: KvClient,
-    pub local_store: KvClient,
+    pub destination: D,
     pub rules: watch::Receiver<AdmissionRules>,
-    /// Whether this replica writes the copies, because it holds the publisher lock.
+    /// Whether the watcher writes. Each change to `true` starts a full sync.
     pub may_write: watch::Receiver<bool>,
     pub state: watch::Sender<PeerState>,
     /// Node addresses that the peer publishes. `None` until they are known.
@@ -60,9 +60,9 @@ pub(super) struct PeerWatcher {
     pub pace: Pace,
 }
 
-impl PeerWatcher {
+impl<D: Destination> PeerWatcher<D> {
     /// Runs until the future is dropped.
-    pub(super) async fn run(self) {
+    pub async fn run(self) {
         tokio::join!(self.probe(), self.sync());
     }
 
@@ -330,40 +330,15 @@ impl PeerWatcher {
 
     async fn write_pending(&self, records: &mut PeerRecords) -> Result<(), ClientError> {
         if !records.pending.is_empty() {
-            self.local_store.apply(std::mem::take(&mut records.pending)).await?;
+            self.destination.change(std::mem::take(&mut records.pending)).await?;
         }
         Ok(())
     }
 
-    /// Compares all records with the copy in the local store, and writes the difference.
     async fn full_sync(&self, records: &mut PeerRecords) -> Result<(), ClientError> {
         records.pending.clear();
-        let config_key = cluster_config_key(&self.name);
-        let written = self.local_store.get(&config_key).await?;
-        if written.is_none_or(|written| *written.value != *records.config) {
-            self.local_store.put(&config_key, records.config.clone(), None).await?;
-        }
-        let keyspace = Keyspace::cache(self.name.clone());
-        let mut actual = Vec::new();
-        for kind in KINDS {
-            actual.extend(self.local_store.list(keyspace.watch_prefix(kind).as_str()).await?.key_values);
-        }
-        let actual = actual.iter().map(|record| (record.key.as_str(), &record.value[..]));
-        let writes = records.mirror.diff(actual);
-        let count = writes.len();
-        if count > 0 {
-            self.local_store.apply(writes).await?;
-        }
-        self.local_store.delete(&lost_cache_key(&self.name)).await?;
-        for kind in KINDS {
-            let now = rfc3339(SystemTime::now());
-            let created = self.local_store.create(&keyspace.canary(kind), now, None).await?;
-            if let Creation::Created { .. } = created {
-                info!(cluster = %self.name, %kind, "all records of a kind are copied");
-            }
-        }
+        self.destination.replace_all(&self.name, &records.config, &records.mirror).await?;
         records.needs_full_sync = false;
-        info!(cluster = %self.name, writes = count, "full sync of a peer is complete");
         Ok(())
     }
 }

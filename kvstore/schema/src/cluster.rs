@@ -161,6 +161,11 @@ pub struct Origin {
     pub cluster_id: ClusterId,
 }
 
+/// Returns the name that the server certificate of a cluster's store always has, as with Cilium.
+pub fn store_name(cluster: &ClusterName) -> String {
+    format!("{cluster}.mesh.cilium.io")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

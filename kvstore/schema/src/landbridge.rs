@@ -20,6 +20,8 @@
 //! landbridge/local/services/<namespace>/<service>  LocalService    frontends and local backends of a service
 //! landbridge/local/policies/<namespace>/<policy>   Policy          allowed and denied traffic
 //! landbridge/local/service-cidrs                   ServiceCidrs    CIDRs of the cluster IPs
+//! landbridge/local/direct-peers/clusters/<peer>    DirectPeer      how agents read its store, if they do
+//! landbridge/local/direct-peers/own-addresses      Addresses       what no peer may use
 //! landbridge/local/revoked-keys/<user>/<hash>      empty           a ClientKey that no server accepts
 //! landbridge/local/node-keys/<node>                NodeKeys        public keys for WireGuard, from the node's agent
 //! landbridge/local/retired-keys                    RetiredKeys     those that nodes have to replace
@@ -67,11 +69,12 @@ pub use health::{
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
-    Affinity, BalanceAlgorithm, ClientKey, DnsPattern, DnsRule, Entity, ExternalAccess, Failover, HostPort,
-    IcmpType, InvalidDnsPattern, LabelExpression, LabelKey, LabelOperator, LoadBalancing, LocalBackend,
-    LocalBackendPort, LocalPod, LocalPort, LocalService, MIGRATED_LABEL, NodePortRange, PassiveHealth,
-    PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, RateLimits, Selector, ServiceCidrs,
-    ServiceName, TopologyHints, TrafficPolicy, count_backends, stopped_fault_key,
+    Addresses, Affinity, BalanceAlgorithm, ClientKey, DirectPeer, DnsPattern, DnsRule, Entity,
+    ExternalAccess, Failover, HostPort, IcmpType, InvalidDnsPattern, LabelExpression, LabelKey,
+    LabelOperator, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService,
+    MIGRATED_LABEL, NodePortRange, PassiveHealth, PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule,
+    PortName, RateLimits, Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, count_backends,
+    stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,

@@ -40,24 +40,26 @@ pub use cilium::{
     cluster_of_config_key, cluster_of_lost_cache_key, heartbeat_prefix, lost_cache_key, rfc3339,
     synced_prefix,
 };
-pub use cluster::{ClusterId, ClusterName, InvalidClusterId, InvalidClusterName, MaxClusters, Origin};
+pub use cluster::{
+    ClusterId, ClusterName, InvalidClusterId, InvalidClusterName, MaxClusters, Origin, store_name,
+};
 pub use excerpt::Excerpt;
 pub use landbridge::{
-    Affinity, AppliedDrains, Area, BalanceAlgorithm, ClientKey, ClientTraffic, ClientView, ClusterEncryption,
-    ConnectErrors, DnsPattern, DnsRule, DrainNote, DrainedConnections, DrainedPart, Drains, DropCount,
-    Ejection, EjectionCause, EncryptedPaths, EncryptionMode, EncryptionReport, Entity, ExternalAccess,
-    Failover, FailoverReport, FlowRelay, Grantee, HostPort, IcmpType, InvalidDnsPattern, InvalidPublicKey,
-    Invite, LabelExpression, LabelKey, LabelOperator, LandbridgeKey, LandbridgeRecord, LoadBalancing,
-    LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MIGRATED_LABEL, MapUsage, NodeKeys,
-    NodePortRange, NodeReport, PUBLISHER_LOCK, PassiveHealth, PathCounts, PathFault, PathReport, Peer,
-    PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Proposal, ProxyState, PublicKey,
-    Ramp, RateLimits, RetiredKeys, Selector, ServiceCidrs, ServiceName, ServiceReport, SharedFacts,
-    StoreEndpoints, TopologyHints, TrafficPolicy, TrafficRecords, Validity, WIREGUARD_PORT, WantedLabels,
-    WireGuardKind, agent_certificate_key, certificate_authority_key, certificate_request_key, count_backends,
-    is_local_traffic_key, load_balancer_ips_key, load_balancer_ips_prefix, node_port_key, node_port_prefix,
-    peer_key_key, peer_keys_prefix, pod_cidr_key, pod_cidr_prefix, requested_peer_key_key,
-    requested_peer_keys_prefix, service_address_key, service_address_prefix, signed_certificate_key,
-    stopped_fault_key, used_ca_key,
+    Addresses, Affinity, AppliedDrains, Area, BalanceAlgorithm, ClientKey, ClientTraffic, ClientView,
+    ClusterEncryption, ConnectErrors, DirectPeer, DnsPattern, DnsRule, DrainNote, DrainedConnections,
+    DrainedPart, Drains, DropCount, Ejection, EjectionCause, EncryptedPaths, EncryptionMode,
+    EncryptionReport, Entity, ExternalAccess, Failover, FailoverReport, FlowRelay, Grantee, HostPort,
+    IcmpType, InvalidDnsPattern, InvalidPublicKey, Invite, LabelExpression, LabelKey, LabelOperator,
+    LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort,
+    LocalService, MIGRATED_LABEL, MapUsage, NodeKeys, NodePortRange, NodeReport, PUBLISHER_LOCK,
+    PassiveHealth, PathCounts, PathFault, PathReport, Peer, PeerReference, Policy, PolicyPeer, PolicyPort,
+    PolicyRule, PortName, Proposal, ProxyState, PublicKey, Ramp, RateLimits, RetiredKeys, Selector,
+    ServiceCidrs, ServiceName, ServiceReport, SharedFacts, StoreEndpoints, TopologyHints, TrafficPolicy,
+    TrafficRecords, Validity, WIREGUARD_PORT, WantedLabels, WireGuardKind, agent_certificate_key,
+    certificate_authority_key, certificate_request_key, count_backends, is_local_traffic_key,
+    load_balancer_ips_key, load_balancer_ips_prefix, node_port_key, node_port_prefix, peer_key_key,
+    peer_keys_prefix, pod_cidr_key, pod_cidr_prefix, requested_peer_key_key, requested_peer_keys_prefix,
+    service_address_key, service_address_prefix, signed_certificate_key, stopped_fault_key, used_ca_key,
 };
 pub use name::{InvalidName, NamespacedName, ObjectName};
 pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix};

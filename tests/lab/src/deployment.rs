@@ -258,6 +258,13 @@ impl Deployment {
         wait_for_socket(&mut agent.process, "landbridge-agent", &agent.socket)
     }
 
+    /// Changes a setting for the next restart of each agent.
+    pub fn set_agent_env(&mut self, name: &str, value: &str) {
+        for agent in &mut self.agents {
+            agent.process.set_env(name, value);
+        }
+    }
+
     /// Kills all processes on the nodes and in the pods of the cluster.
     ///
     /// # Errors

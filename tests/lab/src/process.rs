@@ -98,6 +98,11 @@ impl Process {
         Ok(())
     }
 
+    /// Sets a variable of the environment for the next restart.
+    pub fn set_env(&mut self, name: &str, value: &str) {
+        self.command.env(name, value);
+    }
+
     /// Waits until the program has ended.
     ///
     /// # Errors

@@ -5,8 +5,8 @@ use landbridge_kvstore_schema::{Drains, EncryptionMode, MapUsage, MaxClusters, P
 
 use super::*;
 use crate::admin::backends::UnreachableNodes;
-use crate::peers::admission::tests::node;
-use crate::peers::state::{Outage, Phase};
+use crate::peers::tests::node;
+use landbridge_kvstore_peers::state::{Outage, Phase};
 
 const NOW: i64 = 1_790_000_000;
 const FULL: GetStatusRequest = GetStatusRequest { without_paths: false, without_services: false };

@@ -3,7 +3,7 @@ use landbridge_kvstore_schema::{LocalBackend, LocalService, NodeReport, PathRepo
 use super::last_backends::last_backends;
 use super::*;
 use crate::admin::backends::{Backends, UnreachableNodes};
-use crate::peers::admission::tests::node as node_record;
+use crate::peers::tests::node as node_record;
 
 const MINUTE: i64 = 60_000;
 

@@ -15,9 +15,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::debug;
 
 use super::{FIELD_MANAGER, KubernetesObjects, MeshPeer, MeshPeerStatus, PeerCondition};
-use crate::peers::state::PeerState;
 use crate::peers::{PeerStates, interval_for};
 use crate::source::event_note;
+use landbridge_kvstore_peers::state::PeerState;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Message and revision can change every second. Without another reason, they are written this often.

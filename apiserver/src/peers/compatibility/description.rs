@@ -7,9 +7,10 @@ use std::time::SystemTime;
 use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::{ClusterName, IpPrefix};
 
-use crate::objects::addresses::{Addresses, is_host_range, url_host};
-use crate::peers::node_cidrs::{default_cidr, merged, min_len};
+use crate::objects::addresses::{is_host_range, url_host};
 use crate::pki::{Certificate, CertificateError};
+use landbridge_kvstore_peers::node_cidrs::{default_cidr, merged, min_len};
+use landbridge_kvstore_schema::Addresses;
 
 /// Maximum number of pod CIDRs, node addresses and endpoints of a cluster.
 pub(super) const MAX_ITEMS: usize = 10_000;

@@ -38,6 +38,7 @@ impl Cluster {
         let port = unused_port();
         let args = ServeArgs {
             encryption: false,
+            direct_peers: false,
             public_url: Vec::new(),
             node_address: None,
             cluster: name.to_owned(),

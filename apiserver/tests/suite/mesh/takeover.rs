@@ -81,6 +81,7 @@ async fn only_the_publisher_writes() {
         cidrs,
         records,
         keys,
+        has_direct_peers: false,
         is_publisher: is_publisher_receiver,
     };
     let mut peer_tasks = Tasks::new();

@@ -31,7 +31,7 @@ pub(super) struct Values {
     pub(super) k8s_service_port: u16,
     #[schemars(schema_with = "replacement_schema")]
     pub(super) kube_proxy_replacement: bool,
-    pub(super) migration: Migration,
+    pub(super) migration: Switch,
     auto_direct_node_routes: bool,
     routing_mode: RoutingMode,
     tunnel_port: u16,
@@ -89,7 +89,7 @@ enum ChainingMode {
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Migration {
+pub(super) struct Switch {
     pub(super) enabled: bool,
 }
 
@@ -186,6 +186,7 @@ struct ClusterMesh {
 #[serde(deny_unknown_fields)]
 struct StoreAccess {
     service: StoreService,
+    kvstoremesh: Switch,
     #[serde(rename = "publicURLs")]
     public_urls: Vec<String>,
 }

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Deref;
 
-use landbridge_kvstore_schema::{ClusterName, IpPrefix};
-
-use super::Addresses;
+use landbridge_kvstore_schema::{Addresses, ClusterName, IpPrefix};
 
 /// Addresses by cluster, including this one. It can be read as a map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

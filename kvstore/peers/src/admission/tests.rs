@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use landbridge_kvstore_schema::{
-    Backend, ClusterId, Keyspace, Label, Labels, MaxClusters, NamespacedName, NodeAddress, NumericIdentity,
-    ObjectName,
+    Addresses, Backend, Label, Labels, NamespacedName, NodeAddress, NumericIdentity, ObjectName,
 };
 use proptest::prelude::*;
 
 use super::*;
-use crate::objects::addresses::Addresses;
 
 fn cluster(name: &str) -> ClusterName {
     ClusterName::new(name).unwrap()

@@ -168,7 +168,7 @@ fn config_of(rules: &AdmissionRules) -> Vec<u8> {
 /// Returns the peer's config for agents of this cluster.
 ///
 /// It says that the records are cached, and are of the copied kinds only.
-pub(crate) fn mirrored_config(id: ClusterId, encryption: Option<ClusterEncryption>) -> ClusterConfig {
+pub fn mirrored_config(id: ClusterId, encryption: Option<ClusterEncryption>) -> ClusterConfig {
     ClusterConfig {
         id,
         capabilities: Capabilities {

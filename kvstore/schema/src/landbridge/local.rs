@@ -1,6 +1,7 @@
 //! `landbridge/local/`: records for this cluster's own agents. Peers cannot read them.
 
 mod client_key;
+mod direct_peers;
 mod dns_pattern;
 mod external_access;
 mod failover;
@@ -11,6 +12,7 @@ mod service;
 mod service_cidrs;
 
 pub use client_key::ClientKey;
+pub use direct_peers::{Addresses, DirectPeer};
 pub use dns_pattern::{DnsPattern, InvalidDnsPattern};
 pub use external_access::{ExternalAccess, NodePortRange, TrafficPolicy};
 pub use failover::{Failover, PassiveHealth, stopped_fault_key};

@@ -1,0 +1,245 @@
+//! Decides whether the records of a peer come from its store or from the apiserver's copy. Pure.
+//!
+//! ```text
+//!        ── a complete list from the peer ──►
+//! copy                                         direct: changes of the copy wait
+//!        ◄── the peer cannot be read ───────
+//! ```
+//!
+//! The copy may be older than what the node has read itself. So the way back applies only those changes of the copy that the
+//! node has not seen. Drains apply from both sides at once: the node reports the revision of the local store that it follows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landbridge_kvstore_client::{FeedEvent, Write};
+use landbridge_kvstore_schema::{ClusterName, Drains, cluster_of_config_key};
+
+use crate::store::feeds::StoreEvent;
+
+const CACHE_PREFIX: &str = "cilium/cache/";
+
+/// What the node has read from the store of a peer, after admission.
+#[derive(Debug)]
+pub(super) enum Update {
+    /// All records.
+    List(Vec<Write>),
+    Changes(Vec<Write>),
+    /// `None` if it drains nothing.
+    Drains(Option<Vec<u8>>),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Copies(BTreeMap<ClusterName, PeerCopy>);
+
+#[derive(Debug, Default)]
+struct PeerCopy {
+    /// Whether the local store has a config of this cluster.
+    is_peer: bool,
+    is_direct: bool,
+    /// The records that the reconciler has.
+    applied: BTreeMap<String, Vec<u8>>,
+    /// Values of the copy that differed from those when they came. `None` is a deletion.
+    held: BTreeMap<String, Option<Vec<u8>>>,
+}
+
+impl Copies {
+    /// The clusters with a config, including this one.
+    pub(super) fn peers(&self) -> BTreeSet<ClusterName> {
+        self.0.iter().filter(|(_, copy)| copy.is_peer).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the events to apply instead of one of the local store.
+    pub(super) fn filter(&mut self, event: StoreEvent) -> Vec<StoreEvent> {
+        let (feed, key, value, revision) = match &event {
+            StoreEvent::Feed(feed, FeedEvent::Upsert(record)) => {
+                (*feed, &record.key, Some(&record.value[..]), record.mod_revision)
+            }
+            StoreEvent::Feed(feed, FeedEvent::Delete { key, revision }) => (*feed, key, None, *revision),
+            _ => return vec![event],
+        };
+        if let Ok(cluster) = cluster_of_config_key(key.as_bytes()) {
+            if value.is_some() {
+                self.0.entry(cluster).or_default().is_peer = true;
+                return vec![event];
+            }
+            // The copy may not have all records that the node has read.
+            let keys = self.0.remove(&cluster).into_iter().flat_map(|copy| copy.applied.into_keys().rev());
+            let keys = keys.chain([Drains::copy_key(&cluster).to_string()]);
+            return [event]
+                .into_iter()
+                .chain(keys.map(|key| StoreEvent::Direct(Write::Delete { key })))
+                .collect();
+        }
+        // cilium/cache/<kind>/v1/<cluster>/…
+        let cluster =
+            key.strip_prefix(CACHE_PREFIX).and_then(|path| ClusterName::new(path.split('/').nth(2)?).ok());
+        let Some(cluster) = cluster.filter(|cluster| value.is_some() || self.0.contains_key(cluster)) else {
+            return vec![event];
+        };
+        let copy = self.0.entry(cluster).or_default();
+        if !copy.is_direct {
+            copy.set(key, value);
+            return vec![event];
+        }
+        if copy.applied.get(key).map(Vec::as_slice) == value {
+            copy.held.remove(key);
+        } else {
+            copy.held.insert(key.clone(), value.map(<[u8]>::to_vec));
+        }
+        vec![StoreEvent::Feed(feed, FeedEvent::Progress { revision })]
+    }
+
+    /// Returns the events for what the node has read itself.
+    pub(super) fn update(&mut self, peer: &ClusterName, update: Update) -> Vec<StoreEvent> {
+        let Some(copy) = self.0.get_mut(peer).filter(|copy| copy.is_peer) else { return Vec::new() };
+        match update {
+            Update::Drains(value) => {
+                vec![StoreEvent::Direct(write(Drains::copy_key(peer).to_string(), value))]
+            }
+            Update::Changes(writes) if copy.is_direct => copy.apply(writes),
+            // A list follows.
+            Update::Changes(_) => Vec::new(),
+            Update::List(mut writes) => {
+                copy.is_direct = true;
+                let listed: BTreeSet<_> = writes.iter().map(|write| parts(write).0).collect();
+                // An address is deleted before its identity.
+                let stale = copy.applied.keys().rev().filter(|key| !listed.contains(key.as_str()));
+                writes.extend(stale.map(|key| Write::Delete { key: key.clone() }).collect::<Vec<_>>());
+                copy.held.clear();
+                copy.apply(writes)
+            }
+        }
+    }
+
+    /// Follows the copy of `peer` again, and returns its changes that have waited.
+    pub(super) fn fall_back(&mut self, peer: &ClusterName) -> Vec<StoreEvent> {
+        let Some(copy) = self.0.get_mut(peer) else { return Vec::new() };
+        copy.is_direct = false;
+        let held = std::mem::take(&mut copy.held);
+        copy.apply(held.into_iter().map(|(key, value)| write(key, value)).collect())
+    }
+}
+
+impl PeerCopy {
+    /// Returns whether the record has changed.
+    fn set(&mut self, key: &str, value: Option<&[u8]>) -> bool {
+        let before = match value {
+            Some(value) => self.applied.insert(key.to_owned(), value.to_vec()),
+            None => self.applied.remove(key),
+        };
+        before.as_deref() != value
+    }
+
+    /// Returns those writes that change a record. The config of the peer is none.
+    fn apply(&mut self, writes: Vec<Write>) -> Vec<StoreEvent> {
+        let changes = writes.into_iter().filter(|write| {
+            let (key, value) = parts(write);
+            self.held.remove(key);
+            key.starts_with(CACHE_PREFIX) && self.set(key, value)
+        });
+        changes.map(StoreEvent::Direct).collect()
+    }
+}
+
+fn write(key: String, value: Option<Vec<u8>>) -> Write {
+    match value {
+        Some(value) => Write::Put { key, value },
+        None => Write::Delete { key },
+    }
+}
+
+fn parts(write: &Write) -> (&str, Option<&[u8]>) {
+    match write {
+        Write::Put { key, value } => (key, Some(value)),
+        Write::Delete { key } => (key, None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_kvstore_client::KeyValue;
+
+    use super::*;
+
+    const CONFIG: &str = "cilium/cluster-config/lyon";
+    const NODES: &str = "cilium/cache/nodes/v1/lyon/";
+
+    /// The copies, and the nodes of lyon that the reconciler has.
+    #[derive(Default)]
+    struct Agent(Copies, BTreeMap<String, String>);
+
+    impl Agent {
+        fn after(&mut self, step: impl FnOnce(&mut Copies, &ClusterName) -> Vec<StoreEvent>) -> String {
+            for event in step(&mut self.0, &"lyon".parse().unwrap()) {
+                match event {
+                    StoreEvent::Feed(_, FeedEvent::Upsert(record)) => {
+                        self.1.insert(record.key, String::from_utf8(record.value.into()).unwrap())
+                    }
+                    StoreEvent::Direct(Write::Put { key, value }) => {
+                        self.1.insert(key, String::from_utf8(value).unwrap())
+                    }
+                    StoreEvent::Feed(_, FeedEvent::Delete { key, .. })
+                    | StoreEvent::Direct(Write::Delete { key }) => self.1.remove(&key),
+                    StoreEvent::Feed(..) => None,
+                };
+            }
+            let nodes = self
+                .1
+                .iter()
+                .filter_map(|(key, value)| Some(format!("{}={value}", key.strip_prefix(NODES)?)));
+            nodes.collect::<Vec<_>>().join(" ")
+        }
+
+        fn copied(&mut self, key: &str, value: Option<&'static str>) -> String {
+            let key = if key == CONFIG { key.to_owned() } else { format!("{NODES}{key}") };
+            let event = match value {
+                Some(value) => FeedEvent::Upsert(KeyValue {
+                    key,
+                    value: value.into(),
+                    create_revision: 7,
+                    mod_revision: 7,
+                    version: 1,
+                    lease: 0,
+                }),
+                None => FeedEvent::Delete { key, revision: 7 },
+            };
+            self.after(|copies, _| copies.filter(StoreEvent::Feed(0, event)))
+        }
+
+        fn read(&mut self, update: fn(Vec<Write>) -> Update, nodes: &[(&str, &str)]) -> String {
+            let writes =
+                nodes.iter().map(|(node, value)| write(format!("{NODES}{node}"), Some((*value).into())));
+            self.after(|copies, lyon| copies.update(lyon, update(writes.collect())))
+        }
+    }
+
+    #[test]
+    fn an_older_copy_does_not_replace_what_the_node_has_read() {
+        let mut agent = Agent::default();
+        agent.copied("gone", Some("1"));
+        agent.copied(CONFIG, Some(""));
+        assert_eq!(agent.read(Update::List, &[("n1", "2")]), "n1=2");
+        assert_eq!(agent.copied("n1", Some("1")), "n1=2");
+        agent.copied("n1", Some("2"));
+        // The apiserver is down, and then the peer.
+        assert_eq!(agent.read(Update::Changes, &[("n1", "3"), ("n2", "1")]), "n1=3 n2=1");
+        assert_eq!(agent.after(Copies::fall_back), "n1=3 n2=1");
+
+        assert_eq!(agent.copied(CONFIG, None), "", "the copy never had n2");
+        assert_eq!(agent.read(Update::List, &[("n1", "4")]), "", "it is disconnected");
+    }
+
+    #[test]
+    fn a_node_that_cannot_read_a_peer_misses_no_change_of_the_copy() {
+        let mut agent = Agent::default();
+        agent.copied(CONFIG, Some(""));
+        agent.read(Update::List, &[("n1", "1"), ("n2", "1")]);
+        // The node has not noticed yet.
+        agent.copied("n1", None);
+        agent.copied("n2", Some("2"));
+        assert_eq!(agent.after(Copies::fall_back), "n2=2");
+        assert_eq!(agent.copied("n3", Some("1")), "n2=2 n3=1");
+        assert_eq!(agent.read(Update::Changes, &[("n1", "0")]), "n2=2 n3=1");
+        assert_eq!(agent.read(Update::List, &[("n2", "2")]), "n2=2");
+    }
+}

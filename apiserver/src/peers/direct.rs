@@ -1,0 +1,67 @@
+//! Writes what agents need to read the stores of peers themselves, or deletes it if they should not.
+
+use std::collections::BTreeMap;
+
+use landbridge_daemon::chain;
+use landbridge_kvstore_client::{ClientError, KvClient, Write};
+use landbridge_kvstore_peers::addresses::AddressesByCluster;
+use landbridge_kvstore_peers::node_owners::NodeOwners;
+use landbridge_kvstore_schema::{Addresses, ClusterName, DirectPeer, LandbridgeRecord, Peer};
+use tracing::warn;
+
+use super::PeersContext;
+use super::key_files::PeerKey;
+
+/// Values by key. `None` leaves a record as it is.
+type Records = BTreeMap<String, Option<Vec<u8>>>;
+
+/// The records that this replica has written since it became the publisher.
+#[derive(Default)]
+pub(super) struct DirectRecords(Option<Records>);
+
+impl DirectRecords {
+    /// Writes what has changed. The next call retries what failed.
+    pub(super) async fn write(
+        &mut self,
+        context: &PeersContext,
+        peers: &BTreeMap<ClusterName, Peer>,
+        clusters: &AddressesByCluster,
+        node_owners: &NodeOwners,
+    ) {
+        let written = self.0.take();
+        if !*context.is_publisher.borrow() {
+            return;
+        }
+        let mut desired = Records::new();
+        if context.has_direct_peers {
+            let own = clusters.get(&context.origin.keyspace.cluster);
+            desired.insert(Addresses::key().to_string(), own.map(Addresses::encode));
+            for (name, peer) in peers {
+                // A new replica may not have the key yet.
+                let record = context.keys.files.get(name).map(|PeerKey { key, certificate, ca }| {
+                    let peer = Peer { node_addresses: node_owners.of(name).collect(), ..peer.clone() };
+                    DirectPeer { peer, ca, certificate, key }.encode()
+                });
+                desired.insert(DirectPeer::key(name).to_string(), record);
+            }
+        }
+        if written.as_ref() != Some(&desired)
+            && let Err(error) = replace(&context.local_store, &desired).await
+        {
+            return warn!(error = chain(&error), "cannot tell the agents how to read the peers");
+        }
+        self.0 = Some(desired);
+    }
+}
+
+async fn replace(store: &KvClient, desired: &Records) -> Result<(), ClientError> {
+    let actual = store.list(DirectPeer::prefix().as_str()).await?.key_values;
+    let actual: BTreeMap<_, _> = actual.into_iter().map(|record| (record.key, record.value)).collect();
+    let puts = desired.iter().filter_map(|(key, value)| {
+        let value = value.as_ref().filter(|value| actual.get(key).is_none_or(|actual| actual != *value))?;
+        Some(Write::Put { key: key.clone(), value: value.clone() })
+    });
+    let stale = actual.keys().filter(|key| !desired.contains_key(*key));
+    let writes: Vec<_> = puts.chain(stale.map(|key| Write::Delete { key: key.clone() })).collect();
+    if writes.is_empty() { Ok(()) } else { store.apply(writes).await.map(drop) }
+}

@@ -1,0 +1,44 @@
+//! Checks that no two clusters share an address. Pure.
+
+mod by_cluster;
+
+use std::sync::LazyLock;
+
+use landbridge_kvstore_schema::{AddressRange, IpPrefix};
+
+pub use self::by_cluster::AddressesByCluster;
+
+/// Whether two ranges have an address in common.
+pub fn overlap(one: &IpPrefix, other: &IpPrefix) -> bool {
+    one.contains(other.network()) || other.contains(one.network())
+}
+
+/// Whether all addresses of `inner` are in `outer`.
+pub fn contains(outer: &IpPrefix, inner: &IpPrefix) -> bool {
+    outer.len() <= inner.len() && outer.contains(inner.network())
+}
+
+/// Ranges that hold no host addresses (RFC 6890), and IPv4 embedded in IPv6.
+static SPECIAL_RANGES: LazyLock<Vec<IpPrefix>> = LazyLock::new(|| {
+    let v4 = ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/4", "240.0.0.0/4"];
+    let v6 = ["::/96", "fe80::/10", "ff00::/8"];
+    v4.iter().chain(&v6).map(|text| text.parse().expect("these are ranges")).collect()
+});
+
+/// Whether hosts can have every address of `range`, as [`is_host_range`] says.
+pub fn is_host_address_range(range: &AddressRange) -> bool {
+    !SPECIAL_RANGES.iter().any(|special| range.overlaps(special))
+}
+
+/// Whether hosts can have every address of `range`.
+///
+/// `false` if it contains loopback, link-local, multicast, unspecified or broadcast addresses.
+pub fn is_host_range(range: &IpPrefix) -> bool {
+    !SPECIAL_RANGES.iter().any(|special| overlap(special, range))
+}
+
+/// Joins items with commas.
+pub fn comma_separated<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join(", ")
+}

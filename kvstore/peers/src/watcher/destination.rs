@@ -1,0 +1,65 @@
+//! Where the admitted records of a peer go.
+
+use std::time::SystemTime;
+
+use landbridge_kvstore_client::{ClientError, Creation, KvClient, Write};
+use landbridge_kvstore_schema::{ClusterName, Keyspace, cluster_config_key, lost_cache_key, rfc3339};
+use tracing::info;
+
+use crate::admission::KINDS;
+use crate::mirror::Mirror;
+
+/// Receives records with the keys of `cilium/cache/`. After an error, the next call is [`Destination::replace_all`].
+pub trait Destination: Send + Sync {
+    /// Applies writes in their order.
+    fn change(&self, writes: Vec<Write>) -> impl Future<Output = Result<(), ClientError>> + Send;
+
+    /// Replaces the config and all records of `peer`.
+    fn replace_all(
+        &self,
+        peer: &ClusterName,
+        config: &[u8],
+        mirror: &Mirror,
+    ) -> impl Future<Output = Result<(), ClientError>> + Send;
+}
+
+/// The local store.
+impl Destination for KvClient {
+    async fn change(&self, writes: Vec<Write>) -> Result<(), ClientError> {
+        self.apply(writes).await.map(drop)
+    }
+
+    async fn replace_all(
+        &self,
+        peer: &ClusterName,
+        config: &[u8],
+        mirror: &Mirror,
+    ) -> Result<(), ClientError> {
+        let config_key = cluster_config_key(peer);
+        let written = self.get(&config_key).await?;
+        if written.is_none_or(|written| *written.value != *config) {
+            self.put(&config_key, config.to_vec(), None).await?;
+        }
+        let keyspace = Keyspace::cache(peer.clone());
+        let mut actual = Vec::new();
+        for kind in KINDS {
+            actual.extend(self.list(keyspace.watch_prefix(kind).as_str()).await?.key_values);
+        }
+        let actual = actual.iter().map(|record| (record.key.as_str(), &record.value[..]));
+        let writes = mirror.diff(actual);
+        let count = writes.len();
+        if count > 0 {
+            self.apply(writes).await?;
+        }
+        self.delete(&lost_cache_key(peer)).await?;
+        for kind in KINDS {
+            let now = rfc3339(SystemTime::now());
+            let created = self.create(&keyspace.canary(kind), now, None).await?;
+            if let Creation::Created { .. } = created {
+                info!(cluster = %peer, %kind, "all records of a kind are copied");
+            }
+        }
+        info!(cluster = %peer, writes = count, "full sync of a peer is complete");
+        Ok(())
+    }
+}
