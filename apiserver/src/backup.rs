@@ -97,12 +97,13 @@ impl Backup {
         origin: Origin,
         is_new_cluster: bool,
         may_be_old: bool,
-        leads: impl Fn() -> bool,
+        (is_external, leads): (bool, impl Fn() -> bool),
     ) -> anyhow::Result<Self> {
-        while !leads() && rebuild::needs_restore(store).await? {
+        let needs_restore = || rebuild::needs_restore(store, is_external.then_some(&origin.keyspace.cluster));
+        while !leads() && needs_restore().await? {
             sleep(RESTORE_CHECK_INTERVAL).await;
         }
-        if leads() && rebuild::needs_restore(store).await? {
+        if leads() && needs_restore().await? {
             let mut documents = copies.read().await.context("cannot rebuild the store, which is empty")?;
             // Somebody may have created a MeshPeer for this cluster itself.
             let cluster = &origin.keyspace.cluster;

@@ -19,6 +19,7 @@ use crate::objects::addresses::{ExternalIps, Ipam};
 use crate::objects::load_balancer_pool::LoadBalancerPool;
 use crate::publish::ClusterFacts;
 use crate::store::replicas::Replicas;
+use landbridge_kvstore_server::{EtcdOptions, TlsFiles};
 
 /// Port for clusters that have an invite.
 const JOIN_PORT: u16 = 2391;
@@ -284,6 +285,8 @@ pub struct ServeArgs {
         help_heading = "Store"
     )]
     pub force_new_cluster: bool,
+    #[command(flatten)]
+    pub etcd: EtcdArgs,
     /// Address where agents on Kubernetes get their certificates, with the service account tokens of their
     /// pods
     ///
@@ -434,6 +437,8 @@ pub struct Config {
     pub replicas: Option<Replicas>,
     /// Whether Kubernetes places the replicas. Then `replicas` has only this one until the start.
     pub is_placed: bool,
+    /// `None` if the store is embedded.
+    pub etcd: Option<EtcdOptions>,
     /// Removes the other replicas from the store's cluster.
     pub force_new_cluster: bool,
     /// Where agents get certificates.
@@ -553,6 +558,7 @@ impl TryFrom<ServeArgs> for Config {
             public_urls: args.public_url,
             replicas,
             is_placed: args.node_address.is_some(),
+            etcd: args.etcd.options()?,
             force_new_cluster: args.force_new_cluster,
             certificate_listen: args.certificate_listen,
             certificate_validity: args.certificate_validity,
@@ -574,6 +580,71 @@ impl TryFrom<ServeArgs> for Config {
             },
         };
         Ok(config)
+    }
+}
+
+/// Flags for an external etcd.
+#[derive(Clone, Debug, Default, clap::Args)]
+#[expect(clippy::struct_field_names, reason = "they are the names of the flags")]
+pub struct EtcdArgs {
+    /// Keep the records in this etcd instead of the embedded store: URLs of its members, separated by commas
+    ///
+    /// Agents and connected clusters still connect to the apiservers, which check their permissions.
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_KVSTORE_ENDPOINTS",
+        value_name = "URLS",
+        value_delimiter = ',',
+        conflicts_with = "force_new_cluster",
+        help_heading = "External etcd"
+    )]
+    kvstore_endpoints: Vec<String>,
+    /// CA certificate of its members
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_KVSTORE_CA",
+        value_name = "FILE",
+        requires = "kvstore_endpoints",
+        help_heading = "External etcd"
+    )]
+    kvstore_ca: Option<PathBuf>,
+    /// Client certificate. Its user has to read and write the keys below cilium/ and landbridge/
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_KVSTORE_CERT",
+        value_name = "FILE",
+        requires = "kvstore_endpoints",
+        help_heading = "External etcd"
+    )]
+    kvstore_cert: Option<PathBuf>,
+    /// Private key of that certificate
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_KVSTORE_KEY",
+        value_name = "FILE",
+        requires = "kvstore_endpoints",
+        help_heading = "External etcd"
+    )]
+    kvstore_key: Option<PathBuf>,
+}
+
+impl EtcdArgs {
+    fn options(self) -> anyhow::Result<Option<EtcdOptions>> {
+        let endpoints = self.kvstore_endpoints;
+        if endpoints.is_empty() {
+            return Ok(None);
+        }
+        for url in &endpoints {
+            ensure!(
+                url_host(url).is_some(),
+                "--kvstore-endpoints: invalid URL {url:?}, use https://<host>:<port>"
+            );
+        }
+        let files = self.kvstore_ca.zip(self.kvstore_cert).zip(self.kvstore_key);
+        let ((ca, certificate), key) = files.context(
+            "--kvstore-endpoints: etcd needs mutual TLS; add --kvstore-ca, --kvstore-cert and --kvstore-key",
+        )?;
+        Ok(Some(EtcdOptions { endpoints, tls: TlsFiles { ca, certificate, key } }))
     }
 }
 
@@ -643,6 +714,7 @@ mod tests {
             replicas: vec![],
             node_address: None,
             name: None,
+            etcd: EtcdArgs::default(),
             force_new_cluster: false,
             certificate_listen: None,
             certificate_validity: None,

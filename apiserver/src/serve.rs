@@ -43,6 +43,7 @@ use crate::source::brake::follow_prune_requests;
 use crate::source::{Problems, Source, check_availability, connect_kubernetes, kubernetes_addresses};
 use crate::store::ca_replacement;
 use crate::store::data_dir::DataDir;
+use crate::store::external::lock_start;
 use crate::store::placement::Placement;
 use crate::store::replicas::{Replica, Replicas};
 use crate::store::users::Admission;
@@ -266,6 +267,14 @@ async fn place(
             let (data_dir, own, urls) =
                 (config.data_dir.clone(), replicas.own().clone(), config.advertise.clone());
             let placement = Placement::new(client.clone(), namespace.clone(), data_dir, own, urls);
+            if config.etcd.is_some() {
+                *replicas = Box::pin(placement.prepare_without_data()).await;
+                tasks.spawn_cancellable(
+                    "placement of the replicas",
+                    Box::pin(placement.follow_without_data(store, placed)),
+                );
+                return Ok((running, current));
+            }
             *replicas = Box::pin(placement.prepare()).await?;
             tasks.spawn_cancellable("placement of the replicas", Box::pin(placement.follow(store, placed)));
         }
@@ -378,7 +387,16 @@ async fn start_store(
     if options.replica.as_ref().is_some_and(|replica| replica.force_new) {
         data_dir.renew_id()?;
     }
-    let store = match LocalStore::start(options).await {
+    let started = match &config.etcd {
+        Some(etcd) => {
+            let store = LocalStore::start_external(options, etcd.clone(), &config.origin).await?;
+            // Without the flag, the next start restores the records from their copies.
+            data_dir.put_store_aside()?;
+            Ok(store)
+        }
+        None => LocalStore::start(options).await,
+    };
+    let store = match started {
         Err(error) if error.is::<Removed>() => {
             data_dir.put_store_aside()?;
             return Err(
@@ -389,10 +407,21 @@ async fn start_store(
     };
     data_dir.store_started(config.force_new_cluster)?;
     let (origin, members) = (config.origin.clone(), store.members());
-    let leads = || members.leads();
-    let restored =
-        Backup::restore(copies, store.client(), origin, data_dir.is_new(), store.may_be_old(), leads);
-    match restored.await {
+    let lock = if config.etcd.is_some() { Some(lock_start(store.client()).await?) } else { None };
+    let leads = || lock.is_some() || members.leads();
+    let restored = Backup::restore(
+        copies,
+        store.client(),
+        origin,
+        data_dir.is_new(),
+        store.may_be_old(),
+        (config.etcd.is_some(), leads),
+    );
+    let restored = restored.await;
+    if let Some(lock) = lock {
+        lock.revoke().await?;
+    }
+    match restored {
         Ok(backup) => Ok((store, backup)),
         Err(error) => {
             store.shutdown().await?;

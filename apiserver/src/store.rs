@@ -1,4 +1,4 @@
-//! The store of this cluster. It is embedded, but the apiserver connects to it like any other client.
+//! The store of this cluster. It is embedded or external, and the apiserver connects to it like any other client.
 //!
 //! ```text
 //! Server (embedded) ◄── mTLS ── KvClient (admin-<cluster>) ──► LocalRecords: peers, readers, nodes, …
@@ -13,6 +13,7 @@ mod age;
 pub(crate) mod ca_replacement;
 mod cluster;
 pub mod data_dir;
+pub(crate) mod external;
 mod isolation;
 mod metrics;
 pub(crate) mod placement;
@@ -24,6 +25,7 @@ pub mod users;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail, ensure};
@@ -35,7 +37,8 @@ use landbridge_kvstore_schema::{
 };
 use landbridge_kvstore_server::engine::{ClusterState, EngineOptions, has_running_cluster};
 use landbridge_kvstore_server::{
-    Access, AccessRules, ListenUrl, Server, ServerOptions, ServiceSettings, TlsFiles,
+    Access, AccessRules, EtcdOptions, ListenUrl, Proxy, ProxyOptions, Server, ServerOptions, ServiceSettings,
+    TlsFiles,
 };
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -47,11 +50,12 @@ pub use space::StoreSpace;
 
 use self::age::skip_lost_revisions;
 use self::cluster::{
-    check_for_other_clusters, release_lost_lock, remove_former_replicas, stopped, update_own_url,
+    Members, check_for_other_clusters, release_lost_lock, remove_former_replicas, stopped, update_own_url,
     wait_for_majority,
 };
 use self::isolation::follow_isolation;
 use self::records::spawn_view;
+use self::replicas::Replica;
 use self::space::{HISTORY, keep_space};
 use crate::pki::private_files::read_text;
 use crate::pki::{Certificate, CertificateFiles};
@@ -87,7 +91,9 @@ impl StoreOptions {
 
 /// The running store, with a client for it.
 pub struct LocalStore {
-    server: Server,
+    /// `None` with an external etcd.
+    server: Option<Server>,
+    members: StoreMembers,
     address: SocketAddr,
     access: watch::Sender<AccessRules>,
     client: KvClient,
@@ -97,6 +103,44 @@ pub struct LocalStore {
 }
 
 impl LocalStore {
+    /// Starts a proxy of an external etcd, and waits until that responds.
+    ///
+    /// # Errors
+    /// If the address is in use, a certificate cannot be read, or the etcd belongs to another cluster than `origin`.
+    pub async fn start_external(
+        options: StoreOptions,
+        etcd: EtcdOptions,
+        origin: &Origin,
+    ) -> anyhow::Result<Self> {
+        let own = Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?.client_key();
+        let (access, rules) = watch::channel(rules_at_start(&options.cluster, &own));
+        let (listen, mut may_be_old) = (options.listen, true);
+        let (name, current) = match options.replica {
+            Some(replica) => {
+                for other in replica.replicas.others() {
+                    let store = Replica { name: other.name.clone(), url: other.url_with_port(listen.port()) };
+                    may_be_old = may_be_old && !store.accepts_connections().await;
+                }
+                (replica.replicas.own().name.clone(), replica.current)
+            }
+            None => (options.cluster.to_string(), watch::channel(Vec::new()).1),
+        };
+        let members = external::members(name, options.advertise, listen.port(), current);
+        let CertificateFiles { ca, certificate, key } = options.server_certificate;
+        let tls = TlsFiles { ca, certificate, key }.into();
+        let proxy = Proxy::start(ProxyOptions { listen, tls, rules, members: Arc::clone(&members), etcd });
+        let proxy = proxy.with_context(|| format!("cannot start the proxy of etcd at {listen}"))?;
+        let address = proxy.local_addr();
+        let client = admin_client(address, options.admin_certificate)?;
+        external::wait_until_etcd_responds(proxy.health()).await;
+        external::check_owner(&client, origin).await?;
+        let mut tasks = Tasks::new();
+        tasks.spawn_cancellable("data of etcd", external::check_for_loss(proxy.health()));
+        let members = StoreMembers(Members::External { list: members, proxy: Arc::new(proxy) });
+        let space = watch::channel(StoreSpace::default()).1;
+        Ok(Self { server: None, members, address, access, client, space, may_be_old, tasks })
+    }
+
     /// Starts the store, and waits for a majority of the replicas.
     ///
     /// Until [`LocalRecords::watch`] has read the other users, it admits only the apiserver itself.
@@ -138,11 +182,7 @@ impl LocalStore {
         let server = Server::start_with(server_options, settings).await;
         let server = server.with_context(|| format!("cannot start the store at {listen}"))?;
         let address = server.local_addr().context("the store does not listen at any address")?;
-        let client = KvClient::new(ClientOptions {
-            endpoints: vec![format!("https://{}", loopback_if_unspecified(address))],
-            tls: Some(client_files(options.admin_certificate, None)),
-            request_timeout: REQUEST_TIMEOUT,
-        })?;
+        let client = admin_client(address, options.admin_certificate)?;
         let (space_sender, space) = watch::channel(StoreSpace::default());
         wait_for_majority(server.engine()).await?;
         // A new member would find the heartbeat of an earlier day, which it has just received.
@@ -168,7 +208,8 @@ impl LocalStore {
             kept.await;
             Ok(())
         });
-        Ok(Self { server, address, access, client, space, may_be_old: is_alone || is_old, tasks })
+        let (members, server) = (StoreMembers::of(server.engine().clone()), Some(server));
+        Ok(Self { server, members, address, access, client, space, may_be_old: is_alone || is_old, tasks })
     }
 
     /// A client with all permissions.
@@ -181,7 +222,7 @@ impl LocalStore {
     }
 
     pub fn members(&self) -> StoreMembers {
-        StoreMembers(self.server.engine().clone())
+        self.members.clone()
     }
 
     /// Whether the records may be older than what agents and peers have seen: no other replica can have newer ones, or all
@@ -197,9 +238,10 @@ impl LocalStore {
 
     /// Waits until the store fails, for example because of its disk, and returns the reason.
     pub async fn failed(&mut self) -> anyhow::Error {
+        let Some(server) = &self.server else { return self.tasks.failed().await };
         tokio::select! {
             error = self.tasks.failed() => error,
-            reason = self.server.engine().ended() => stopped(reason),
+            reason = server.engine().ended() => stopped(reason),
         }
     }
 
@@ -213,9 +255,18 @@ impl LocalStore {
     /// If the store did not stop cleanly.
     pub async fn shutdown(self) -> anyhow::Result<()> {
         let tasks = self.tasks.shutdown().await;
-        let server = self.server.shutdown().await.context("cannot stop the store cleanly");
+        let Some(server) = self.server else { return tasks };
+        let server = server.shutdown().await.context("cannot stop the store cleanly");
         server.and(tasks)
     }
+}
+
+fn admin_client(store: SocketAddr, certificate: CertificateFiles) -> anyhow::Result<KvClient> {
+    Ok(KvClient::new(ClientOptions {
+        endpoints: vec![format!("https://{}", loopback_if_unspecified(store))],
+        tls: Some(client_files(certificate, None)),
+        request_timeout: REQUEST_TIMEOUT,
+    })?)
 }
 
 /// Returns the files for a client of a store. `server_name`: see [`landbridge_kvstore_client::TlsFiles`].

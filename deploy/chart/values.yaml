@@ -23,6 +23,16 @@ clustermesh:
       # `false`: each agent reads the stores of connected clusters itself, also while the apiservers are down
       enabled: true
 
+etcd:
+  # Keep the records in your own etcd instead of the embedded store. You cannot change it later
+  enabled: false
+  # Its members, as `https://<host>:<port>`. The nodes have to reach them without Landbridge
+  endpoints: []
+  # A Secret in this namespace with `etcd-client-ca.crt`, `etcd-client.crt` and `etcd-client.key`
+  secretName: landbridge-etcd-secrets
+  # Only `true` is supported
+  ssl: true
+
 ipam:
   # `kubernetes`: nodes use their range in `spec.podCIDRs`, if they have one. `cluster-pool`: never. You cannot change it later
   mode: kubernetes

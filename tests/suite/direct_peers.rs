@@ -35,7 +35,8 @@ fn a_node_follows_a_peer_without_its_apiserver_and_gets_the_same_maps() {
         return;
     }
     let mut mesh = start_with("direct", Flags { agents: &[], apiservers: &["--direct-peers"] });
-    let clusterctl = |mesh: &Mesh, args: &[&str]| mesh.clusterctl(args).unwrap().output().unwrap().status.code();
+    let clusterctl =
+        |mesh: &Mesh, args: &[&str]| mesh.clusterctl(args).unwrap().output().unwrap().status.code();
     let maps = |mesh: &Mesh| pinned_entries(&mesh.lab.host("a1").unwrap().bpf_folder().unwrap()).unwrap();
     assert_eq!(clusterctl(&mesh, &["connect", "a", "b"]), Some(0));
     // Only node a1 reads cluster b.

@@ -11,6 +11,7 @@ mod dns_policies;
 mod documents;
 mod encryption;
 mod etcd;
+mod external_etcd;
 mod external_traffic;
 mod failover;
 mod flow_clients;

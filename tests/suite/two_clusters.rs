@@ -7,8 +7,11 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use landbridge_demo::{Load, Mesh, Requests, WEB_PORT};
-use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Deployment, Flags, Impairment, LabName, Programs, Sighting, sightings, wait_until};
+use landbridge_lab::{
+    Host,
+    requirement::{Requirement, met},
+};
 use serde_json::Value;
 
 /// "Policy denied" among Cilium's drop reasons.
@@ -24,8 +27,14 @@ fn connected(stem: &str) -> Mesh {
 
 /// The clusters of the demo with other flags. They are not connected yet.
 pub(crate) fn start_with(stem: &str, flags: Flags<'_>) -> Mesh {
-    Mesh::start_build(LabName::unique(stem).unwrap(), None, Programs::beside_this().unwrap(), [flags; 2])
-        .unwrap()
+    Mesh::start_build(
+        LabName::unique(stem).unwrap(),
+        None,
+        Programs::beside_this().unwrap(),
+        [flags; 2],
+        |_| {},
+    )
+    .unwrap()
 }
 
 /// Waits until a load has `min_requests` results since `start`, from both clusters.
@@ -295,7 +304,7 @@ fn a_pod_with_two_addresses_counts_once(mesh: &Mesh) {
     assert_eq!(counted, u64::try_from(mesh.b.pods().len()).unwrap(), "{status}");
 }
 
-fn etcdctl_reads_the_records(mesh: &Mesh) {
+pub(crate) fn etcdctl_reads_the_records(mesh: &Mesh) {
     let admin = Credentials::admin(&mesh.a);
     let names = admin.get(&mesh.a, &["--prefix", "--keys-only", "cilium/state/"]).unwrap();
     for key in ["cilium/state/nodes/v1/a/a1", "cilium/state/services/v1/a/shop/web"] {
@@ -335,7 +344,7 @@ fn pods_reach_both_addresses_of_a_pod(mesh: &Mesh) {
     }
 }
 
-fn both_clusters_answer_for_a_global_service(mesh: &Mesh) {
+pub(crate) fn both_clusters_answer_for_a_global_service(mesh: &Mesh) {
     for (cluster, deployment) in [("a", &mesh.a), ("b", &mesh.b)] {
         let client = deployment.pod(&format!("client-{cluster}1")).unwrap();
         let targets = mesh.web_service(cluster).unwrap();
@@ -397,7 +406,7 @@ fn packets_in_the_tunnel_carry_the_identity(mesh: &Mesh) {
     }
 }
 
-fn traffic_leaves_a_dead_cluster_and_returns(mesh: &mut Mesh) {
+pub(crate) fn traffic_leaves_a_dead_cluster_and_returns(mesh: &mut Mesh) {
     let service = mesh.web_service("a").unwrap()[0];
     let load = mesh.start_load(mesh.a.pod("client-a2").unwrap().host(), service).unwrap();
     wait_until_both_answer(&load, SystemTime::now(), MIN_REQUESTS);
@@ -422,20 +431,25 @@ fn traffic_leaves_a_dead_cluster_and_returns(mesh: &mut Mesh) {
 }
 
 /// Certificate files of a client of a cluster's store.
-struct Credentials {
+pub(crate) struct Credentials {
     ca: PathBuf,
     certificate: PathBuf,
     key: PathBuf,
 }
 
 impl Credentials {
-    fn admin(cluster: &Deployment) -> Self {
+    pub(crate) fn admin(cluster: &Deployment) -> Self {
         let pki = cluster.data().join("pki");
         Self { ca: pki.join("ca.crt"), certificate: pki.join("admin.crt"), key: pki.join("admin.key") }
     }
 
+    pub(crate) fn of_agent(node: &Host) -> Self {
+        let file = |name: &str| node.data_folder().unwrap().join("certificates").join(name);
+        Self { ca: file("ca.crt"), certificate: file("client.crt"), key: file("client.key") }
+    }
+
     /// The certificate with which `reader` reads the records of `peer`.
-    fn of_peer(reader: &Deployment, peer: &str) -> Self {
+    pub(crate) fn of_peer(reader: &Deployment, peer: &str) -> Self {
         let folder = reader.data().join("peers").join(peer);
         let file = |name: &str| folder.join(name);
         Self { ca: file("ca.pem"), certificate: file("certificate.pem"), key: file("key.pem") }
@@ -445,7 +459,7 @@ impl Credentials {
         self.etcdctl(cluster, &[&["get"], args].concat())
     }
 
-    fn etcdctl(&self, cluster: &Deployment, args: &[&str]) -> Result<String, String> {
+    pub(crate) fn etcdctl(&self, cluster: &Deployment, args: &[&str]) -> Result<String, String> {
         let node = cluster.nodes().next().unwrap();
         let mut command: Command = node.command("etcdctl").unwrap();
         let endpoint = format!("https://{}:2379", node.addresses().unwrap()[0]);

@@ -89,6 +89,10 @@ pub enum AdminError {
         "the store has {members} members; without its leader, it needs at least 3 to go on: see --replicas"
     )]
     FewMembers { members: usize },
+    #[error(
+        "the store is an external etcd, whose leader Landbridge cannot isolate; stop that member yourself"
+    )]
+    ExternalStore,
     #[error("fault {fault} isolates a member of the store already; remove it first")]
     Isolated { fault: String },
     #[error("the store has no leader at the moment; try again")]
@@ -147,6 +151,7 @@ impl AdminError {
             | Self::CaReplacement { .. }
             | Self::NoFlowRelay { .. }
             | Self::FewMembers { .. }
+            | Self::ExternalStore
             | Self::Isolated { .. }
             | Self::Keys(SharedKeysError::Files(
                 KeyFilesError::NoKey { .. } | KeyFilesError::OtherKey { .. },

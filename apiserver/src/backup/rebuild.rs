@@ -48,9 +48,15 @@ fn mark() -> String {
 }
 
 /// Whether a store has to be filled with copied records: it was never written, or a restore was interrupted.
-pub(super) async fn needs_restore(store: &KvClient) -> Result<bool, ClientError> {
+///
+/// An external etcd has other writes, too. There, the config of `external` shows whether that cluster has written.
+pub(super) async fn needs_restore(
+    store: &KvClient,
+    external: Option<&ClusterName>,
+) -> Result<bool, ClientError> {
     match store.get(&mark()).await? {
         Some(mark) => Ok(*mark.value == *RESTORING),
+        None if let Some(cluster) = external => Ok(store.get(&cluster_config_key(cluster)).await?.is_none()),
         // etcd's API: the revision of a store without writes is 1.
         None => Ok(store.probe().await?.revision <= 1),
     }

@@ -8,6 +8,8 @@
 //! So two replicas never create two clusters, whatever the order in which they start.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -17,7 +19,8 @@ use landbridge_kvstore_server::engine::{
     ClusterMember, ClusterState, Engine, EngineOptions, InitialMember, PeerOptions,
 };
 use landbridge_kvstore_server::{
-    AllowedNames, ClientCertificates, ListenUrl, PeerTls, ServerTls, TlsVersions,
+    AllowedNames, ClientCertificates, EtcdHealth, ListenUrl, PeerTls, Proxy, ProxyMembers, ServerTls,
+    TlsVersions,
 };
 use landbridge_kvstore_store::{KeyRange, RangeRequest};
 use tokio::sync::watch;
@@ -104,22 +107,51 @@ impl ReplicaOptions {
 }
 
 /// The members of the store: one for each replica.
-#[derive(Clone, Debug)]
-pub struct StoreMembers(pub(super) Engine);
+#[derive(Clone)]
+pub struct StoreMembers(pub(super) Members);
+
+#[derive(Clone)]
+pub(super) enum Members {
+    Embedded(Engine),
+    /// The proxies of an etcd. None of them leads.
+    External {
+        list: ProxyMembers,
+        proxy: Arc<Proxy>,
+    },
+}
+
+impl fmt::Debug for StoreMembers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.list().fmt(f)
+    }
+}
 
 impl StoreMembers {
-    #[cfg(test)]
-    pub(crate) fn of(engine: Engine) -> Self {
-        Self(engine)
+    pub(crate) const fn of(engine: Engine) -> Self {
+        Self(Members::Embedded(engine))
+    }
+
+    /// `None` with an external etcd.
+    pub(crate) const fn engine(&self) -> Option<&Engine> {
+        match &self.0 {
+            Members::Embedded(engine) => Some(engine),
+            Members::External { .. } => None,
+        }
     }
 
     pub fn list(&self) -> Vec<ClusterMember> {
-        self.0.members()
+        match &self.0 {
+            Members::Embedded(engine) => engine.members(),
+            Members::External { list, .. } => list(),
+        }
     }
 
     /// The latest revision that this replica knows.
     pub fn revision(&self) -> i64 {
-        *self.0.revisions().borrow()
+        match &self.0 {
+            Members::Embedded(engine) => *engine.revisions().borrow(),
+            Members::External { proxy, .. } => proxy.revision(),
+        }
     }
 
     /// Where clients reach the stores of all replicas.
@@ -132,24 +164,27 @@ impl StoreMembers {
 
     /// ID of the member that leads, as far as this one knows.
     pub fn leader(&self) -> Option<u64> {
-        self.0.status().leader
+        self.engine()?.status().leader
     }
 
     /// Whether this member has a leader that works, which may be itself.
     pub fn has_leader(&self) -> bool {
-        self.0.has_leader()
+        match &self.0 {
+            Members::Embedded(engine) => engine.has_leader(),
+            Members::External { proxy, .. } => *proxy.health().borrow() == EtcdHealth::Responds,
+        }
     }
 
     /// The member that a drill has isolated, as far as this one knows.
     pub fn isolation(&self) -> Option<Isolation> {
         let key = KeyRange::Single(ISOLATION.as_bytes().into());
-        let found = self.0.read(|store| store.range(&RangeRequest::new(key))).ok()?;
+        let found = self.engine()?.read(|store| store.range(&RangeRequest::new(key))).ok()?;
         serde_json::from_slice(found.kvs.first()?.value()).ok()
     }
 
     /// Whether the member of this replica leads.
     pub fn leads(&self) -> bool {
-        self.0.status().is_leader
+        self.engine().is_some_and(|engine| engine.status().is_leader)
     }
 }
 

@@ -18,17 +18,17 @@ impl StoreMembers {
     /// # Errors
     /// If the encoder fails.
     pub(crate) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let engine = &self.0;
         for (name, help, is_true) in [
             (
                 "etcd_server_has_leader",
                 "Whether this replica is in contact with the leader",
-                engine.has_leader(),
+                self.has_leader(),
             ),
-            ("etcd_server_is_leader", "Whether this replica is the leader", engine.status().is_leader),
+            ("etcd_server_is_leader", "Whether this replica is the leader", self.leads()),
         ] {
             encode_samples(encoder, name, help, None, [([], ConstGauge::new(i64::from(is_true)))])?;
         }
+        let Some(engine) = self.engine() else { return Ok(()) };
         let counters = engine.counters();
         for (name, help, counter) in [
             ("etcd_server_leader_changes_seen", "Changes of the leader", &counters.leader_changes),

@@ -59,7 +59,8 @@ impl Apiserver {
         let client = store.client().clone();
         let copies = Copies::Kubernetes { objects, data_dir: volume.to_owned(), has_replicas: false };
         let is_new = data_dir.is_new();
-        let backup = Backup::restore(copies, &client, origin.clone(), is_new, false, || true).await.unwrap();
+        let backup =
+            Backup::restore(copies, &client, origin.clone(), is_new, false, (false, || true)).await.unwrap();
         let mut tasks = Tasks::new();
         let records = LocalRecords::watch(&client, &origin, backup.admission(), store.access(), &mut tasks);
         let is_publisher = watch::Sender::new(true);

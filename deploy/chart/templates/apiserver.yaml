@@ -161,6 +161,15 @@ spec:
             - {name: LANDBRIDGE_APISERVER_PUBLIC_URL, value: {{ join "," .Values.clustermesh.apiserver.publicURLs | quote }}}
             {{- end }}
             - {name: LANDBRIDGE_APISERVER_DIRECT_PEERS, value: {{ not .Values.clustermesh.apiserver.kvstoremesh.enabled | quote }}}
+            {{- if .Values.etcd.enabled }}
+            - {name: LANDBRIDGE_APISERVER_KVSTORE_ENDPOINTS, value: {{ join "," .Values.etcd.endpoints | required "etcd.endpoints: set the URLs of the members" | quote }}}
+            - {name: LANDBRIDGE_APISERVER_KVSTORE_CA, value: /etc/etcd/etcd-client-ca.crt}
+            - {name: LANDBRIDGE_APISERVER_KVSTORE_CERT, value: /etc/etcd/etcd-client.crt}
+            - {name: LANDBRIDGE_APISERVER_KVSTORE_KEY, value: /etc/etcd/etcd-client.key}
+            {{- if not .Values.etcd.ssl }}
+            {{- fail "etcd.ssl: etcd needs mutual TLS" }}
+            {{- end }}
+            {{- end }}
             - {name: LANDBRIDGE_APISERVER_ENCRYPTION, value: {{ .Values.encryption.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_EXTERNAL_IPS, value: {{ .Values.externalIPs.enabled | quote }}}
             {{- if .Values.externalIPs.cidrs }}
@@ -208,6 +217,9 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/landbridge/apiserver}
             - {name: run, mountPath: /run/landbridge}
+            {{- if .Values.etcd.enabled }}
+            - {name: etcd, mountPath: /etc/etcd, readOnly: true}
+            {{- end }}
         {{- if .Values.hubble.ui.enabled }}
             - {name: reader, mountPath: /run/reader}
         # It can only read, and listens at 127.0.0.1. Its log has the link.
@@ -229,6 +241,9 @@ spec:
       volumes:
         {{- if .Values.hubble.ui.enabled }}
         - {name: reader, emptyDir: {}}
+        {{- end }}
+        {{- if .Values.etcd.enabled }}
+        - {name: etcd, secret: {secretName: {{ quote .Values.etcd.secretName }}, defaultMode: 256}}
         {{- end }}
         - {name: data, hostPath: {path: /var/lib/landbridge/apiserver, type: DirectoryOrCreate}}
         # The admin API, for clusterctl on this node

@@ -21,6 +21,7 @@ mod learner;
 mod lease;
 mod lock;
 mod maintenance;
+pub(crate) mod proxy;
 mod queue;
 mod range_stream;
 mod service;

@@ -42,10 +42,11 @@ pub use compaction::CompactionMode;
 pub use engine::backup;
 pub use etcd_version::ETCD_VERSION;
 pub use grpc::ServiceSettings;
+pub use grpc::proxy::{EtcdOptions, Health as EtcdHealth, ProxyMembers};
 pub use http::{NameList, WebPages};
 pub use listen::{InvalidListenUrl, ListenAddress, ListenUrl};
 pub use open_files::raise_open_files;
-pub use server::{Server, ServerOptions, StartError};
+pub use server::{Proxy, ProxyOptions, Server, ServerOptions, StartError};
 pub use tls::TlsError;
 pub use tls_settings::{
     AllowedNames, ClientCertificates, InvalidTlsSetting, PeerTls, ServerTls, TlsFiles, TlsVersion,

@@ -8,6 +8,8 @@
 //! - Every task belongs to the [`Server`] and ends with it. On shutdown, streams end first, requests in
 //!   progress get [`DRAIN_TIMEOUT`], and then connections are closed.
 
+mod proxy;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
+pub use self::proxy::{Proxy, ProxyOptions};
 use crate::accept::{AcceptOptions, Protocol, READY_CONNECTIONS, accept_loop};
 use crate::access::Access;
 use crate::compaction::compact_regularly;
@@ -67,6 +70,8 @@ pub enum StartError {
     NoCertificate { url: ListenUrl },
     #[error("cannot set up TLS")]
     Tls(#[from] TlsError),
+    #[error("cannot use the credentials for etcd")]
+    Etcd(#[source] io::Error),
     #[error("cannot open the store")]
     Engine(#[from] OpenError),
 }

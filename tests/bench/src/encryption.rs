@@ -82,7 +82,7 @@ fn start_mesh() -> Result<Mesh> {
         LabSpec::new(LabName::unique("encryption")?).with_clusters(2, 2, 4).with_pods(PodWiring::Unwired);
     spec.clusters[0].nodes = 3;
     let demo = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/demo");
-    Mesh::start_with(spec, Programs::beside_this()?, flags, |_| Ok(demo.into()))
+    Mesh::start_with(spec, Programs::beside_this()?, flags, |_, _| Ok(demo.into()))
 }
 
 fn serve(host: &Host) -> Result<Process> {

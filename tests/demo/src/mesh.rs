@@ -54,10 +54,10 @@ impl Mesh {
     /// # Errors
     /// If a program is missing, or does not start; with the end of its log.
     pub fn start(name: LabName, manifests: Option<&Path>) -> anyhow::Result<Self> {
-        Self::start_build(name, manifests, Programs::beside_this()?, Default::default())
+        Self::start_build(name, manifests, Programs::beside_this()?, Default::default(), |_| {})
     }
 
-    /// [`Mesh::start`] with the programs of any build, and flags for each cluster.
+    /// [`Mesh::start`] with the programs of any build, and flags for each cluster. `prepare` runs before them.
     ///
     /// # Errors
     /// As [`Mesh::start`].
@@ -66,13 +66,14 @@ impl Mesh {
         manifests: Option<&Path>,
         programs: Programs,
         flags: [Flags<'_>; 2],
+        prepare: impl FnOnce(&Lab),
     ) -> anyhow::Result<Self> {
         let mut spec = LabSpec::new(name).with_clusters(2, 2, PODS_PER_NODE).with_pods(PodWiring::Unwired);
         // Its apiserver has three replicas.
         spec.clusters[0].nodes = 3;
-        Self::start_with(spec, programs, flags, |folder| match manifests {
-            Some(manifests) => Ok(manifests.to_owned()),
-            None => manifests::unpack(folder),
+        Self::start_with(spec, programs, flags, |lab, folder| {
+            prepare(lab);
+            manifests.map_or_else(|| manifests::unpack(folder), |manifests| Ok(manifests.to_owned()))
         })
     }
 
@@ -84,10 +85,10 @@ impl Mesh {
         spec: LabSpec,
         programs: Programs,
         flags: [Flags<'_>; 2],
-        unpack: impl FnOnce(&Path) -> anyhow::Result<PathBuf>,
+        unpack: impl FnOnce(&Lab, &Path) -> anyhow::Result<PathBuf>,
     ) -> anyhow::Result<Self> {
         let lab = Lab::start(spec)?;
-        let manifests = unpack(&lab.data().join("deploy"))?;
+        let manifests = unpack(&lab, &lab.data().join("deploy"))?;
         let (a, b) = std::thread::scope(|scope| {
             let a =
                 scope.spawn(|| Deployment::start_with(&lab, "a", &programs, &manifests.join("a"), flags[0]));
@@ -140,7 +141,7 @@ impl Mesh {
     /// # Errors
     /// As [`Mesh::start_connected`].
     pub fn start_connected_with(name: LabName, programs: Programs, encryption: &str) -> anyhow::Result<Self> {
-        let mesh = Self::start_build(name, None, programs, Default::default())?;
+        let mesh = Self::start_build(name, None, programs, Default::default(), |_| {})?;
         let output = mesh.clusterctl(&["connect", "a", "b", "--encryption", encryption])?.output()?;
         let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         ensure!(output.status.success(), "{}\n{}", text.concat(), mesh.log_tails());

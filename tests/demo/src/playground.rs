@@ -68,7 +68,8 @@ impl Up {
         print_line("Starting clusters a and b: every node and pod is a network namespace of this machine")?;
         let spec =
             LabSpec::new(name.clone()).with_clusters(2, 2, PODS_PER_NODE).with_pods(PodWiring::Unwired);
-        let mesh = Mesh::start_with(spec, Programs::beside_this()?, Default::default(), unpack)?;
+        let mesh =
+            Mesh::start_with(spec, Programs::beside_this()?, Default::default(), |_, folder| unpack(folder))?;
         mesh.wait_until_healthy().with_context(|| mesh.log_tails())?;
         let lines = [describe(&mesh.a), describe(&mesh.b)];
         write_pods(&mesh)?;

@@ -162,6 +162,36 @@ impl Etcd {
         Ok(etcd)
     }
 
+    /// Starts a member on each of these nodes, with TLS at port 2479, and waits until all are ready. `flags` name the certificates.
+    ///
+    /// # Errors
+    /// As [`Etcd::start`].
+    pub fn start_cluster_on(nodes: &[Host], flags: &[&str]) -> Result<Vec<Self>, LabError> {
+        let url = |scheme, node: &Host, port| {
+            node.address()
+                .map(|address| format!("{scheme}://{}", SocketAddr::new(address, port)))
+                .unwrap_or_default()
+        };
+        let all: Vec<_> =
+            nodes.iter().map(|node| format!("{}={}", node.name(), url("http", node, 2480))).collect();
+        let mut members = Vec::new();
+        for node in nodes {
+            let member = EtcdMember::new(
+                url("https", node, 2479),
+                url("http", node, 2480),
+                node.data_folder()?.join("etcd"),
+            );
+            let mut command = node.command(program()?)?;
+            command.args(flags);
+            members.push(
+                EtcdMember { name: node.name().to_owned(), initial_cluster: all.join(","), ..member }
+                    .spawn(command)?,
+            );
+        }
+        members.iter_mut().try_for_each(Self::wait_until_ready)?;
+        Ok(members)
+    }
+
     /// Starts etcd on a node of a lab, where all nodes reach it at port 2379, and waits until it is ready.
     ///
     /// # Errors

@@ -83,7 +83,10 @@ impl Scene {
             let spec = if settings.has_ipv4 { spec } else { spec.without_ipv4() };
             let unpack = |folder: &Path| Ok(settings.write_manifests(folder)?);
             let mesh =
-                Mesh::start_with(spec, Programs::beside_this().unwrap(), settings.flags, unpack).unwrap();
+                Mesh::start_with(spec, Programs::beside_this().unwrap(), settings.flags, |_, folder| {
+                    unpack(folder)
+                })
+                .unwrap();
             Self { mesh, is_secret: Arc::default() }
         })
     }

@@ -25,6 +25,9 @@ impl AdminContext {
         lease: Option<u32>,
         now: SystemTime,
     ) -> Result<(), AdminError> {
+        if self.members.engine().is_none() {
+            return Err(AdminError::ExternalStore);
+        }
         let members = self.members.list().iter().filter(|member| !member.is_learner).count();
         if members < MIN_MEMBERS {
             return Err(AdminError::FewMembers { members });

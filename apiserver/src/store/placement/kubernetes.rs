@@ -108,9 +108,8 @@ impl Placement {
                     self.write(&record, version).await;
                 }
                 Step::Found(gone) if gone.is_empty() || since.elapsed() >= CONFIRMATION_TIME => {
-                    let own = Member { urls: self.advertise.clone(), has_lost_data: false };
                     let generation = format!("{:016x}", fastrand::u64(..));
-                    let record = Members { generation, members: [(self.own.name.clone(), own)].into() };
+                    let record = Members { generation, members: [self.own_member()].into() };
                     if self.write(&record, version).await {
                         if !gone.is_empty() {
                             warn!(
@@ -146,7 +145,7 @@ impl Placement {
                     is_current,
                     "another replica has rebuilt the store; this one joins it at its next start"
                 );
-                let engine = store.borrow().clone().map(|members| members.0);
+                let engine = store.borrow().as_ref().and_then(StoreMembers::engine).cloned();
                 if let Some(gone) = situation
                     .lost_majority(&self.own.name)
                     .filter(|_| !engine.as_ref().is_some_and(Engine::has_leader))
@@ -168,6 +167,61 @@ impl Placement {
             }
             sleep(CHECK_INTERVAL).await;
         }
+    }
+
+    /// [`Placement::prepare`] with an external etcd. The record only decides which replica may create the CA.
+    pub(crate) async fn prepare_without_data(&self) -> Replicas {
+        loop {
+            match self.read().await {
+                Ok((situation, version)) => {
+                    let mut others = self.other_members(&situation);
+                    others.retain(|other| {
+                        situation.record.is_some() && situation.nodes.contains_key(&other.name)
+                    });
+                    let alone = Members { members: [self.own_member()].into(), ..Members::default() };
+                    if !others.is_empty() || self.write(&alone, version).await {
+                        return Replicas::after_others(self.own.clone(), others);
+                    }
+                }
+                Err(error) => warn!(error = format!("{error:#}"), "cannot find the other replicas"),
+            }
+            sleep(START_INTERVAL).await;
+        }
+    }
+
+    /// [`Placement::follow`] with an external etcd: each pod is a member. Runs until the future is dropped.
+    pub(crate) async fn follow_without_data(
+        self,
+        store: watch::Receiver<Option<StoreMembers>>,
+        placed: watch::Sender<Vec<Replica>>,
+    ) -> anyhow::Result<()> {
+        loop {
+            // A replica that is being deleted would add itself again and again.
+            if let Ok((situation, version)) = self.read().await
+                && situation.pods.get(&self.own.name).is_some_and(|pod| pod.url.is_some())
+            {
+                placed.send_replace(self.others(&situation).into_iter().chain([self.own.clone()]).collect());
+                let members = store
+                    .borrow()
+                    .iter()
+                    .flat_map(StoreMembers::list)
+                    .map(|member| (member.name, Member { urls: member.client_urls, has_lost_data: false }))
+                    .collect();
+                let record = Members { members, ..Members::default() };
+                let is_known = situation.record.is_some_and(|known| {
+                    known.members.keys().eq(record.members.keys())
+                        && known.members.get(&self.own.name) == record.members.get(&self.own.name)
+                });
+                if !is_known && !record.members.is_empty() {
+                    self.write(&record, version).await;
+                }
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn own_member(&self) -> (String, Member) {
+        (self.own.name.clone(), Member { urls: self.advertise.clone(), has_lost_data: false })
     }
 
     fn others(&self, situation: &Situation) -> Vec<Replica> {

@@ -54,6 +54,7 @@ impl Cluster {
             advertise: vec![format!("https://127.0.0.1:{port}")],
             replicas: vec![],
             name: None,
+            etcd: landbridge_apiserver::config::EtcdArgs::default(),
             force_new_cluster: false,
             certificate_listen: None,
             certificate_validity: None,

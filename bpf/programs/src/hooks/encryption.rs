@@ -73,7 +73,9 @@ pub fn refuse_plain(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn require_tunnel(ctx: TcContext) -> i32 {
     let (mut from, mut to) = (Address::default(), Address::default());
-    if address_global(ctx.skb.skb, SOURCE, &mut from) == 0 || address_global(ctx.skb.skb, DESTINATION, &mut to) == 0 {
+    if address_global(ctx.skb.skb, SOURCE, &mut from) == 0
+        || address_global(ctx.skb.skb, DESTINATION, &mut to) == 0
+    {
         return PASS;
     }
     let is_for_pod = || endpoint(&to).is_some() || ipcache_entry(&to).node != NodeNumber::NONE;

@@ -150,8 +150,7 @@ pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64
     // Firewall rules may masquerade the containers of other networks, such as Docker's.
     let is_forwarded = arrival_interface(ctx) != 0;
     if is_forwarded
-        && (is_in_node_port_range(flow.source_port)
-            || sender_entry(&flow.source).identity != identity::HOST)
+        && (is_in_node_port_range(flow.source_port) || sender_entry(&flow.source).identity != identity::HOST)
     {
         return 0;
     }

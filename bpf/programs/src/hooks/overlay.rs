@@ -161,7 +161,8 @@ fn egress(ctx: &TcContext) -> Outcome {
             return dropped(Reason::INVALID_SOURCE);
         }
         sender.identity
-    } else if let Some(identity) = unmanaged_pod(&flow.source).filter(|_| !is_uplink(arrival_interface(ctx))) {
+    } else if let Some(identity) = unmanaged_pod(&flow.source).filter(|_| !is_uplink(arrival_interface(ctx)))
+    {
         identity
     } else if !is_of_this_node(&flow.source) && ipcache_entry(&flow.source).identity != identity::HOST {
         return dropped(Reason::INVALID_SOURCE);

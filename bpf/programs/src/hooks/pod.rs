@@ -265,7 +265,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
         let source = sender_entry(&flow.source);
         let is_from_node = arrival_interface(ctx) == 0;
         // Packets from behind a tunnel do not arrive through the stack.
-        if !is_chained() && (source.node != NodeNumber::NONE || !is_from_node && is_error_of_tunnelled(&flow)) {
+        if !is_chained() && (source.node != NodeNumber::NONE || !is_from_node && is_error_of_tunnelled(&flow))
+        {
             return dropped(Reason::INVALID_SOURCE);
         }
         match source.identity {

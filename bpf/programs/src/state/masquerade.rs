@@ -141,7 +141,9 @@ fn is_masquerade_address(flow: &Flow) -> bool {
 /// `NodePort`. Other packets to the node skip the further checks.
 #[inline(always)]
 pub fn may_be_external(flow: &Flow) -> bool {
-    flow.fragment == Fragment::LATER || is_masquerade_port(flow.destination_port) || flow.is_for_node_port(config::node_ports())
+    flow.fragment == Fragment::LATER
+        || is_masquerade_port(flow.destination_port)
+        || flow.is_for_node_port(config::node_ports())
 }
 
 /// Whether a packet is sent to an address and port that a masqueraded connection may use.

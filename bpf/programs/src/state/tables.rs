@@ -246,7 +246,8 @@ pub fn unmanaged_pod(address: &Address) -> Option<u32> {
         return None;
     }
     let IpcacheEntry { identity, node } = ipcache_entry(address);
-    let is_of_cluster = landbridge_bpf_verdict::identity::cluster_of(identity, cluster_shift()) == crate::config::cluster();
+    let is_of_cluster =
+        landbridge_bpf_verdict::identity::cluster_of(identity, cluster_shift()) == crate::config::cluster();
     (node == NodeNumber::NONE && identity <= identity::MAX && is_of_cluster).then_some(identity)
 }
 

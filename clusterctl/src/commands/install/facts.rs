@@ -237,6 +237,9 @@ fn with_new_names(mut values: Value) -> Value {
     if let Some(cni) = values.get_mut("cni").and_then(Value::as_object_mut) {
         cni.entry("chainingMode").or_insert(json!("none"));
     }
+    if let Some(values) = values.as_object_mut() {
+        values.entry("etcd").or_insert(json!({"enabled": false}));
+    }
     // These versions chose nodes and their number at the first installation.
     if let Some(apiserver) =
         values.get_mut("apiserver").and_then(Value::as_object_mut).filter(|old| old.contains_key("node"))
@@ -379,7 +382,7 @@ mod tests {
     #[test]
     fn values_of_earlier_versions_are_renamed_or_dropped() {
         let old = json!({"device": "eth0", "apiserver": {"node": "a1", "otherNodes": [], "replicas": 1}});
-        assert_eq!(with_new_names(old), json!({"devices": "eth0", "apiserver": {}}));
+        assert_eq!(with_new_names(old), json!({"devices": "eth0", "apiserver": {}, "etcd": {"enabled": false}}));
     }
 
     #[test]

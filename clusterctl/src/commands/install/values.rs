@@ -23,6 +23,7 @@ const WITHOUT_EFFECT: &str = include_str!("../../../../deploy/chart/without-effe
 pub(super) struct Values {
     pub(super) cluster: Cluster,
     clustermesh: ClusterMesh,
+    etcd: Etcd,
     pub(super) ipam: Ipam,
     image: Image,
     image_pull_secrets: Vec<Map<String, Value>>,
@@ -180,6 +181,15 @@ pub(super) struct Cluster {
 struct ClusterMesh {
     max_connected_clusters: u16,
     apiserver: StoreAccess,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct Etcd {
+    enabled: bool,
+    endpoints: Vec<String>,
+    secret_name: String,
+    ssl: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -433,6 +443,7 @@ impl Values {
             "/clustermesh/maxConnectedClusters",
             "/ipam/mode",
             "/cni/chainingMode",
+            "/etcd/enabled",
         ] {
             let (before, after) = (installed.pointer(value), new.pointer(value));
             let name = value.trim_start_matches('/').replace('/', ".");

@@ -24,8 +24,8 @@ struct User {
 /// Identifies users and knows their permissions.
 #[derive(Debug)]
 pub(crate) struct Authorizer {
-    engine: Engine,
-    options: Option<AuthOptions>,
+    /// `None` if the program sets the rules.
+    users: Option<(AuthOptions, Engine)>,
     cache: Mutex<PermissionCache>,
 }
 
@@ -56,16 +56,25 @@ pub(crate) struct PermissionChanges(Source);
 
 impl Authorizer {
     pub(crate) fn new(access: Access, engine: Engine) -> Self {
-        let (source, options) = match access {
-            Access::Rules(rules) => (Source::Rules(rules), None),
-            Access::Store(options) => (Source::Store(engine.auth()), Some(options)),
-        };
-        Self { engine, options, cache: Mutex::new(PermissionCache { source, by_user: HashMap::new() }) }
+        match access {
+            Access::Rules(rules) => Self::with_rules(rules),
+            Access::Store(options) => {
+                Self::with_source(Source::Store(engine.auth()), Some((options, engine)))
+            }
+        }
+    }
+
+    pub(crate) fn with_rules(rules: watch::Receiver<AccessRules>) -> Self {
+        Self::with_source(Source::Rules(rules), None)
+    }
+
+    fn with_source(source: Source, users: Option<(AuthOptions, Engine)>) -> Self {
+        Self { users, cache: Mutex::new(PermissionCache { source, by_user: HashMap::new() }) }
     }
 
     /// The options for users in the store; `None` if the program sets the rules.
     pub(crate) fn options(&self) -> Option<&AuthOptions> {
-        self.options.as_ref()
+        self.users.as_ref().map(|(options, _)| options)
     }
 
     /// Identifies the user: by the token if there is one, else by the certificate.
@@ -75,12 +84,14 @@ impl Authorizer {
     pub(crate) fn identify(&self, credentials: &Credentials) -> Result<Identity, AccessError> {
         let certified =
             Identity { user: User { name: credentials.user.clone(), key: credentials.key }, revision: None };
-        let (Some(options), Some(token)) = (&self.options, &credentials.token) else { return Ok(certified) };
-        if !self.engine.auth().borrow().is_enabled() {
+        let (Some((options, engine)), Some(token)) = (&self.users, &credentials.token) else {
+            return Ok(certified);
+        };
+        if !engine.auth().borrow().is_enabled() {
             return Ok(certified);
         }
         let (user, revision) = match &options.token {
-            AuthToken::Simple => (self.engine.token_user(token), None),
+            AuthToken::Simple => (engine.token_user(token), None),
             AuthToken::Jwt(jwt) => match jwt.verify(token) {
                 Some(claims) => (Some(claims.user), Some(claims.revision)),
                 None => (None, None),

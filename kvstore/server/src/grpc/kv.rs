@@ -257,7 +257,7 @@ fn is_serializable(txn: &pb::TxnRequest) -> bool {
         })
 }
 
-fn collect_leases(txn: &TxnRequest, leases: &mut BTreeSet<LeaseId>) {
+pub(super) fn collect_leases(txn: &TxnRequest, leases: &mut BTreeSet<LeaseId>) {
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
             Op::Put(put) => leases.extend(put.lease),

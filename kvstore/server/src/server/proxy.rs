@@ -1,0 +1,97 @@
+//! A server without a store: it checks each request against the access rules, and forwards it to an etcd.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::warn;
+
+use super::{CLIENTS, StartError};
+use crate::accept::{Protocol, READY_CONNECTIONS, accept_loop};
+use crate::access::AccessRules;
+use crate::connection::Connection;
+use crate::fair_semaphore::FairSemaphore;
+use crate::grpc::proto::etcdserverpb as pb;
+use crate::grpc::proxy::{Etcd, EtcdOptions, Health, ProxyMembers, ProxyService};
+use crate::listen::{ListenAddress, ListenUrl};
+use crate::open_files;
+use crate::tls::TlsSource;
+use crate::tls_settings::ServerTls;
+use crate::transport::Listener;
+
+/// Calls of one connection at a time. Each may hold a response in memory.
+const MAX_STREAMS: u32 = 256;
+
+/// Settings of a [`Proxy`].
+pub struct ProxyOptions {
+    pub listen: SocketAddr,
+    pub tls: ServerTls,
+    pub rules: watch::Receiver<AccessRules>,
+    pub members: ProxyMembers,
+    pub etcd: EtcdOptions,
+}
+
+/// A running proxy. It serves the services KV, Watch and Lease, and the list of members. Dropping it stops it.
+#[derive(Debug)]
+pub struct Proxy {
+    address: SocketAddr,
+    etcd: Arc<Etcd>,
+    _tasks: JoinSet<()>,
+    _stop: DropGuard,
+}
+
+impl Proxy {
+    /// Starts to listen. Does not wait for etcd.
+    ///
+    /// # Errors
+    /// [`StartError`] if the address or a TLS file cannot be used.
+    pub fn start(options: ProxyOptions) -> Result<Self, StartError> {
+        let ProxyOptions { listen, tls, rules, members, etcd } = options;
+        let etcd = Arc::new(Etcd::new(etcd).map_err(StartError::Etcd)?);
+        let protocol = Protocol::Tls(Arc::new(TlsSource::new(tls)?));
+        let failed = |source| StartError::Listen { url: ListenUrl::https(listen), source };
+        let listener = Listener::bind(&ListenAddress::Tcp(listen)).map_err(failed)?;
+        let address = match listener.address().map_err(failed)? {
+            ListenAddress::Tcp(address) => address,
+            ListenAddress::Unix(_) => listen,
+        };
+
+        let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+        let (ready, accepted) = mpsc::channel(READY_CONNECTIONS);
+        // Each user has a connection to etcd, too.
+        let (connections, close) = (FairSemaphore::new(open_files::max_connections() / 2), stop.clone());
+        let admit = move |stream| Connection::admit(stream, &connections, close.clone());
+        tasks.spawn(accept_loop(listener, protocol, CLIENTS, admit, ready, stop.clone()));
+        tasks.spawn(Arc::clone(&etcd).select_members());
+        let service = ProxyService::new(rules, members, Arc::clone(&etcd));
+        let served = tonic::transport::Server::builder()
+            .max_concurrent_streams(MAX_STREAMS)
+            .add_service(pb::kv_server::KvServer::new(service.clone()))
+            .add_service(pb::watch_server::WatchServer::new(service.clone()))
+            .add_service(pb::lease_server::LeaseServer::new(service.clone()))
+            .add_service(pb::cluster_server::ClusterServer::new(service))
+            .serve_with_incoming(ReceiverStream::new(accepted));
+        tasks.spawn(async {
+            if let Err(error) = served.await {
+                warn!(%error, "the proxy of etcd has stopped");
+            }
+        });
+        Ok(Self { address, etcd, _tasks: tasks, _stop: stop.drop_guard() })
+    }
+
+    pub const fn local_addr(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The latest revision that etcd has reported.
+    pub fn revision(&self) -> i64 {
+        self.etcd.header().revision
+    }
+
+    pub fn health(&self) -> watch::Receiver<Health> {
+        self.etcd.health()
+    }
+}

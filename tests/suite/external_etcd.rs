@@ -1,0 +1,138 @@
+//! Cluster a keeps its records in a real etcd with three members.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use landbridge_demo::Mesh;
+use landbridge_lab::requirement::{Requirement, met};
+use landbridge_lab::{Etcd, Flags, Lab, LabName, Programs, try_wait_until, wait_until};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use serde_json::{Value, json};
+
+use crate::two_clusters::{
+    Credentials, both_clusters_answer_for_a_global_service, etcdctl_reads_the_records,
+    traffic_leaves_a_dead_cluster_and_returns,
+};
+
+const NODES: [&str; 3] = ["a1", "a2", "a3"];
+
+/// Writes a CA, and one certificate for the members and their clients. Returns the paths of CA, certificate and key.
+fn write_certificates(folder: &Path) -> [String; 3] {
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    ca.distinguished_name.push(DnType::CommonName, "CA of etcd");
+    let (ca, key) = (
+        CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap(),
+        KeyPair::generate().unwrap(),
+    );
+    let certificate = CertificateParams::new([1, 2, 3].map(|node| format!("172.30.1.{node}")))
+        .unwrap()
+        .signed_by(&key, &ca)
+        .unwrap();
+    [("ca", ca.pem()), ("certificate", certificate.pem()), ("key", key.serialize_pem())].map(|(name, pem)| {
+        fs::write(folder.join(name), pem).unwrap();
+        folder.join(name).to_str().unwrap().to_owned()
+    })
+}
+
+#[test]
+fn a_cluster_with_an_external_etcd_connects_fails_over_and_loses_members() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Etcd]) {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let [ca, certificate, key] = &write_certificates(folder.path());
+    let start_etcd = |lab: &Lab| {
+        let flags =
+            ["--client-cert-auth", "--trusted-ca-file", ca, "--cert-file", certificate, "--key-file", key];
+        Etcd::start_cluster_on(&NODES.map(|node| lab.host(node).unwrap()), &flags).unwrap()
+    };
+    let endpoints = "https://172.30.1.1:2479,https://172.30.1.2:2479,https://172.30.1.3:2479";
+    let apiservers = &[
+        "--kvstore-endpoints",
+        endpoints,
+        "--kvstore-ca",
+        ca,
+        "--kvstore-cert",
+        certificate,
+        "--kvstore-key",
+        key,
+    ];
+    let (flags, mut etcd) = ([Flags { agents: &[], apiservers }, Flags::default()], Vec::new());
+    let (name, programs) = (LabName::unique("etcd").unwrap(), Programs::beside_this().unwrap());
+    let mut mesh = Mesh::start_build(name, None, programs, flags, |lab| etcd = start_etcd(lab)).unwrap();
+    let connected = mesh.clusterctl(&["connect", "a", "b"]).unwrap().output().unwrap();
+    assert!(connected.status.success(), "{connected:?}\n{}", mesh.log_tails());
+    assert!(!mesh.a.data().join("store").exists());
+    both_clusters_answer_for_a_global_service(&mesh);
+    etcdctl_reads_the_records(&mesh);
+    an_agent_writes_only_its_own_keys(&mesh);
+
+    // One of them is the leader, and each apiserver uses one.
+    for (number, member) in etcd.iter_mut().enumerate() {
+        if number == 0 {
+            member.process.pause().unwrap();
+        } else {
+            member.process.kill().unwrap();
+        }
+        a_new_service_is_published(&mesh, &format!("new-{number}"));
+        member.restart().unwrap();
+    }
+    traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
+
+    let load =
+        mesh.start_load(mesh.a.pod("client-a2").unwrap().host(), mesh.web_service("a").unwrap()[0]).unwrap();
+    drop(etcd);
+    for node in NODES {
+        fs::remove_dir_all(mesh.lab.host(node).unwrap().data_folder().unwrap().join("etcd")).unwrap();
+    }
+    let _empty = start_etcd(&mesh.lab);
+    wait_until("the apiservers to notice the loss", || {
+        mesh.a.log_tails().matches("the apiserver restores its records").count() >= NODES.len()
+    });
+    mesh.a.restart_apiserver().unwrap();
+    a_new_service_is_published(&mesh, "restored");
+    both_clusters_answer_for_a_global_service(&mesh);
+    let requests = load.requests().unwrap();
+    assert_eq!(requests.failed(), 0, "{requests}");
+}
+
+fn a_new_service_is_published(mesh: &Mesh, name: &str) {
+    let service = json!({
+        "apiVersion": "v1", "kind": "Service", "spec": {"ports": [{"port": 80}]},
+        "metadata": {"name": name, "namespace": "shop", "annotations": {"service.cilium.io/global": "true"}},
+    });
+    mesh.a.apply(&format!("{name}.yaml"), &service.to_string()).unwrap();
+    let copy = format!("cilium/cache/services/v1/a/shop/{name}");
+    wait_until("cluster b to have the service", || {
+        Credentials::admin(&mesh.b).etcdctl(&mesh.b, &["get", &copy]).unwrap().contains(name)
+    });
+    let has_no_problems = || match mesh.status("a") {
+        Ok(status) if status["problems"] == json!([]) => Ok(()),
+        status => Err(format!("{:?}", status.map(|status| status["problems"].clone()))),
+    };
+    try_wait_until("cluster a to have no problems", Duration::from_mins(1), has_no_problems)
+        .unwrap_or_else(|error| panic!("{name}: {error}\n{}", mesh.log_tails()));
+}
+
+fn an_agent_writes_only_its_own_keys(mesh: &Mesh) {
+    let (admin, agent) = (Credentials::admin(&mesh.a), Credentials::of_agent(&mesh.lab.host("a1").unwrap()));
+    let report = agent.etcdctl(&mesh.a, &["get", "--write-out=json", "landbridge/health/a2/report"]).unwrap();
+    let lease =
+        format!("{:x}", serde_json::from_str::<Value>(&report).unwrap()["kvs"][0]["lease"].as_i64().unwrap());
+    for args in [
+        &["put", "landbridge/health/a2/report", "{}"][..],
+        &["put", "--lease", &lease, "landbridge/health/a1/report", "{}"],
+        &["lease", "revoke", &lease],
+        &["lease", "keep-alive", "--once", &lease],
+        &["del", "--prefix", "cilium/state/"],
+        &["get", "--prefix", "landbridge/"],
+        &["watch", "--prefix", "landbridge/config/"],
+    ] {
+        let error = agent.etcdctl(&mesh.a, args).unwrap_err();
+        assert!(error.contains("permission denied"), "{args:?}: {error}");
+    }
+    let members = admin.etcdctl(&mesh.a, &["member", "list"]).unwrap();
+    assert!(members.contains("172.30.1.3:2379") && !members.contains(":2479"), "{members}");
+}
