@@ -28,7 +28,7 @@ pub(super) struct Lock {
 
 impl Lock {
     /// Waits until this replica holds the lock. `holder` is the value of the key, for humans. `can_publish` is whether it reads
-    /// current objects.
+    /// current objects. It calls `waits` once the store has responded.
     ///
     /// # Errors
     /// [`ClientError`] if the store does not respond. This replica may then hold the lock until its lease
@@ -38,12 +38,14 @@ impl Lock {
         holder: &str,
         ttl: Duration,
         can_publish: &watch::Receiver<bool>,
+        waits: &(dyn Fn() + Sync),
     ) -> Result<Self, ClientError> {
         let mut lease = client.keep_lease(ttl).await?;
+        waits();
         let id = lease.id();
         let create_revision = tokio::select! {
             taken = take(client, holder, id, can_publish) => taken?,
-            () = lease.lost() => return Box::pin(Self::acquire(client, holder, ttl, can_publish)).await,
+            () = lease.lost() => return Box::pin(Self::acquire(client, holder, ttl, can_publish, waits)).await,
         };
         update_candidate(client, holder, id, false).await?;
         Ok(Self { lease, client: client.clone(), create_revision })

@@ -147,8 +147,16 @@ impl Publisher {
             return;
         }
         loop {
-            let acquired =
-                Lock::acquire(&self.client, &holder, self.timing.lock_ttl, &self.is_source_available);
+            let state = self.state.clone();
+            // Only the publisher would notice that they are solved.
+            let forget_problems = move || state.send_modify(|state| state.problems.clear());
+            let acquired = Lock::acquire(
+                &self.client,
+                &holder,
+                self.timing.lock_ttl,
+                &self.is_source_available,
+                &forget_problems,
+            );
             let acquired = Box::pin(acquired);
             let mut lock = match stop.run_until_cancelled(acquired).await {
                 None => return,
