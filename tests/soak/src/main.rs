@@ -8,6 +8,7 @@ mod kvstore_faults;
 mod lab_churn;
 mod random_seeds;
 mod resources;
+mod upgrade;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -38,6 +39,7 @@ struct Args {
 #[derive(Subcommand)]
 enum Command {
     Kubernetes(kubernetes::Args),
+    Upgrade(upgrade::Args),
 }
 
 /// A scenario uses this random generator for all choices, and cleans up after itself.
@@ -59,6 +61,7 @@ fn main() -> ExitCode {
     let args = Args::parse();
     let outcome = match &args.command {
         Some(Command::Kubernetes(args)) => kubernetes::run(args),
+        Some(Command::Upgrade(args)) => upgrade::run(args),
         None => run(&args),
     };
     match outcome {

@@ -66,7 +66,9 @@ pub(super) fn start_all(
         command.arg("--service-cidr").arg(service_cidrs[first..].join(","));
         let addresses = ClusterAddresses::new(spec.number, spec.pod_cidr_number);
         command.args(["--load-balancer-pool", &addresses.load_balancer_pool()]);
-        command.args(["--external-ips=true", "--external-ip-cidr", "198.51.100.0/28"]).args(flags);
+        // Earlier versions ignore the variable, and would refuse a flag.
+        command.env("LANDBRIDGE_APISERVER_EXTERNAL_IP_CIDR", "198.51.100.0/28");
+        command.arg("--external-ips=true").args(flags);
         if nodes.len() > 1 {
             command.args(["--name", node.name(), "--replicas", &list]);
         }

@@ -1,0 +1,192 @@
+//! Upgrades a mesh under load, one program at a time, and rolls its agents back.
+//!
+//! ```text
+//! cluster a   earlier ─► this ─► this ─► later agents ─► this
+//! cluster b   earlier    earlier ─► this
+//! ```
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use landbridge_demo::{Load, Mesh, Requests, WEB_PORT};
+use landbridge_lab::{Deployment, LabName, Programs, try_wait_until};
+use serde_json::json;
+
+const TIMEOUT: Duration = Duration::from_mins(1);
+const PROGRAMS: [&str; 7] = [
+    "clusterctl",
+    "landbridge-agent",
+    "landbridge-apiserver",
+    "landbridge-cni",
+    "landbridge-demo",
+    "landbridge-proxy",
+    "landbridge-wireguard",
+];
+
+/// Upgrade a mesh from an earlier version under load, and roll its agents back from a later one
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Folder with the programs of the earlier version
+    #[arg(long, value_name = "DIR")]
+    earlier: PathBuf,
+    /// Folder with an agent that has another map layout
+    #[arg(long, value_name = "DIR")]
+    later: PathBuf,
+}
+
+/// Traffic that has to go on.
+struct Traffic {
+    loads: Vec<Load>,
+    /// To the service, and to a pod with a policy in the other cluster.
+    connections: Vec<TcpStream>,
+    start: SystemTime,
+}
+
+pub(crate) fn run(args: &Args) -> Result<()> {
+    let (this, installed) = (Programs::beside_this()?, tempfile::tempdir()?);
+    let installed = installed.path();
+    install(&args.earlier, installed)?;
+    let programs = Programs::in_folder(installed)?;
+    let mut mesh =
+        Mesh::start_build(LabName::unique("upgrade")?, None, programs, Default::default(), |_| {})?;
+    let connected = mesh.clusterctl(&["connect", "a", "b"])?.output()?;
+    ensure!(connected.status.success(), "{connected:?}");
+    let mut traffic = Traffic::start(&mesh)?;
+
+    let mut layouts = vec![layout(&mesh)?];
+    for (step, from, cluster, has_apiserver) in [
+        ("upgraded-a", this.folder(), "a", true),
+        ("upgraded-b", this.folder(), "b", true),
+        ("later-a", &args.later, "a", false),
+        ("rolled-back-a", this.folder(), "a", false),
+    ] {
+        install(from, installed)?;
+        let deployment = if cluster == "a" { &mut mesh.a } else { &mut mesh.b };
+        restart(deployment, has_apiserver).with_context(|| format!("step {step}"))?;
+        let requests = check(&mesh, (u8::try_from(layouts.len())?, step), &mut traffic)
+            .with_context(|| format!("step {step}\n{}", mesh.log_tails()))?;
+        layouts.push(layout(&mesh)?);
+        println!(
+            "{step}: node a1 has the maps {}; {requests} requests, none failed",
+            layouts[layouts.len() - 1]
+        );
+    }
+    ensure!(
+        layouts[0] != layouts[1] && layouts[3] != layouts[1] && layouts[4] == layouts[1],
+        "the layouts were {layouts:?}"
+    );
+    Ok(())
+}
+
+/// Replaces the programs that `from` has, as a package manager does.
+fn install(from: &Path, to: &Path) -> Result<()> {
+    for name in PROGRAMS.iter().filter(|name| from.join(name).exists()) {
+        fs::copy(from.join(name), to.join("new"))?;
+        fs::rename(to.join("new"), to.join(name))?;
+    }
+    Ok(())
+}
+
+fn restart(deployment: &mut Deployment, has_apiserver: bool) -> Result<()> {
+    let nodes: Vec<_> = deployment.nodes().map(|node| node.name().to_owned()).collect();
+    let replicas = if nodes.len() < 3 { 1 } else { 3 };
+    for node in nodes.iter().take(replicas).filter(|_| has_apiserver) {
+        deployment.restart_replica(node)?;
+    }
+    Ok((0..nodes.len()).try_for_each(|index| deployment.restart_agent(index))?)
+}
+
+/// The names of the folders with pins.
+fn layout(mesh: &Mesh) -> Result<String> {
+    let entries = fs::read_dir(mesh.lab.host("a1")?.bpf_folder()?)?;
+    let names: Result<Vec<_>> =
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect();
+    Ok(names?.join(" "))
+}
+
+/// Checks that changes still reach the other cluster, that policies hold, and that nothing broke. Returns the number of requests.
+fn check(mesh: &Mesh, (number, step): (u8, &str), traffic: &mut Traffic) -> Result<usize> {
+    let annotations = json!({"service.cilium.io/global": "true"});
+    for (host, own, other) in [(1, &mesh.a, &mesh.b), (2, &mesh.b, &mesh.a)] {
+        // Only the other cluster has backends.
+        let (name, address) =
+            (format!("{step}-{}", own.cluster()), SocketAddr::from(([10, 96, 200 + number, host], 80)));
+        for (deployment, selector) in [(own, "nothing"), (other, "web")] {
+            let service = json!({
+                "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": "shop", "annotations": annotations},
+                "spec": {"clusterIP": address.ip(), "selector": {"app": selector}, "ports": [{"name": "http", "port": 80, "targetPort": "http"}]},
+            });
+            deployment.apply(&format!("{name}.yaml"), &service.to_string())?;
+        }
+        for node in 1..=2 {
+            let client = own.pod(&format!("client-{}{node}", own.cluster()))?.host();
+            try_wait_until("the other cluster to answer for a new service", TIMEOUT, || {
+                let requests = mesh.send_requests(client, address, 5).map_err(|error| error.to_string())?;
+                if requests.failed() == 0 { Ok(()) } else { Err(requests.to_string()) }
+            })?;
+        }
+    }
+    let denied = mesh.send_requests(mesh.b.pod("client-b1")?.host(), vault(mesh)?, 2)?;
+    ensure!(denied.failed() == 2, "a policy does not hold: {denied}");
+    for cluster in ["a", "b"] {
+        try_wait_until("no problems", TIMEOUT, || {
+            match mesh.status(cluster).map(|status| status["problems"].clone()) {
+                Ok(problems) if problems == json!([]) => Ok(()),
+                problems => Err(format!("cluster {cluster}: {problems:?}")),
+            }
+        })?;
+    }
+    traffic.check()
+}
+
+fn vault(mesh: &Mesh) -> Result<SocketAddr> {
+    Ok(SocketAddr::new(mesh.b.pod("vault")?.address(), WEB_PORT))
+}
+
+impl Traffic {
+    fn start(mesh: &Mesh) -> Result<Self> {
+        let mut traffic = Self { loads: Vec::new(), connections: Vec::new(), start: SystemTime::now() };
+        for (deployment, pod) in [(&mesh.a, "client-a1"), (&mesh.b, "client-b2")] {
+            let (client, service) = (deployment.pod(pod)?.host(), mesh.web_service(deployment.cluster())?[0]);
+            traffic.loads.push(mesh.start_load(client, service)?);
+            for _ in 0..20 {
+                traffic.connections.push(client.inside(|| TcpStream::connect(service))??);
+            }
+        }
+        let vault = vault(mesh)?;
+        traffic.connections.push(mesh.a.pod("client-a1")?.host().inside(|| TcpStream::connect(vault))??);
+        traffic.check()?;
+        Ok(traffic)
+    }
+
+    fn check(&mut self) -> Result<usize> {
+        for (number, connection) in self.connections.iter_mut().enumerate() {
+            request_on(connection).with_context(|| format!("open connection {number}"))?;
+        }
+        let (now, mut sent) = (SystemTime::now(), 0);
+        for load in &self.loads {
+            load.wait_until("both clusters to answer", TIMEOUT, |seen: &Requests| {
+                seen.since(now).sent() >= 100 && seen.since(now).clusters().len() == 2
+            })?;
+            let requests = load.requests()?.since(self.start);
+            ensure!(requests.failed() == 0, "{requests}");
+            sent += requests.sent();
+        }
+        Ok(sent)
+    }
+}
+
+fn request_on(stream: &mut TcpStream) -> Result<()> {
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n")?;
+    // The body is a JSON object.
+    let mut byte = [0];
+    while byte != *b"}" {
+        stream.read_exact(&mut byte)?;
+    }
+    Ok(())
+}

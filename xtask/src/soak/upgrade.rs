@@ -1,0 +1,79 @@
+//! `cargo xtask soak upgrade`: builds an earlier and a later version, and runs the scenario that moves between them.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, ExitCode},
+};
+
+use anyhow::{Context, ensure};
+
+use crate::{cache::Cache, cargo, process, workspace};
+
+/// The first commit that runs on the kernels of distributions.
+const EARLIER: &str = "3cb975700013acd58071e7fd39296b3c1e1c4d2c";
+/// The later version is the last commit with these numbers doubled: its layout, and the size of a map.
+const CHANGES: [(&str, &str); 2] = [
+    ("bpf/maps/src/lib.rs", "pub const SCHEMA: u32 = "),
+    ("bpf/maps/src/host.rs", "pub const EXEMPTIONS_LEN: u32 = "),
+];
+
+pub(super) fn run() -> anyhow::Result<ExitCode> {
+    let earlier = Cache::open()?.peers().join(format!("landbridge-{}-debug", &EARLIER[..7]));
+    if !earlier.is_dir() {
+        build(
+            EARLIER,
+            &[],
+            &["clusterctl", "landbridge-agent", "landbridge-apiserver", "landbridge-cni"],
+            &earlier,
+        )?;
+    }
+    let later = folder().join("later");
+    build("HEAD", &CHANGES, &["landbridge-agent"], &later)?;
+    cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;
+    let mut command = Command::new(workspace::target_dir().join("debug/landbridge-soak"));
+    command.arg("upgrade").arg("--earlier").arg(earlier).arg("--later").arg(later);
+    process::become_command(command)
+}
+
+/// In the usual one, cargo would take the results of another version for current ones.
+fn folder() -> PathBuf {
+    workspace::target_dir().join("upgrade")
+}
+
+/// Builds programs of a commit, and puts them into a new folder `to`.
+fn build(commit: &str, changes: &[(&str, &str)], programs: &[&str], to: &Path) -> anyhow::Result<()> {
+    // Cargo refuses a workspace within another one.
+    let source = Cache::open()?.peers().join("upgrade-source");
+    let (archive, unfinished) = (folder().join("source.tar"), to.with_extension("new"));
+    for new in [&source, &unfinished] {
+        let _ = fs::remove_dir_all(new);
+        fs::create_dir_all(new)?;
+    }
+    fs::create_dir_all(folder())?;
+    process::run_quietly(
+        Command::new("git")
+            .current_dir(workspace::root())
+            .args(["archive", commit, "--output"])
+            .arg(&archive),
+    )
+    .context("the test needs the history of the repository: run `git fetch --unshallow`")?;
+    process::run_quietly(
+        Command::new("tar").args(["--extract", "--touch", "--file"]).arg(&archive).current_dir(&source),
+    )?;
+    for (file, start) in changes {
+        let text = fs::read_to_string(source.join(file))?;
+        ensure!(text.contains(start), "{file} no longer has `{start}`: change CHANGES in {}", file!());
+        fs::write(source.join(file), text.replace(start, &format!("{start}2 * ")))?;
+    }
+    let mut build = cargo::cargo();
+    build.current_dir(&source).env("CARGO_TARGET_DIR", folder()).env("CARGO_INCREMENTAL", "0");
+    build.args(["build", "--workspace"]).args(programs.iter().flat_map(|program| ["--bin", program]));
+    ensure!(build.status()?.success(), "cannot build commit {commit}");
+    for program in programs {
+        fs::copy(folder().join("debug").join(program), unfinished.join(program))?;
+    }
+    let _ = fs::remove_dir_all(to);
+    fs::rename(unfinished, to)?;
+    Ok(fs::remove_dir_all(source)?)
+}
