@@ -1,6 +1,7 @@
 //! WireGuard between clusters, as users see it, and as the router between them does.
 
 mod scene;
+mod ways;
 
 use std::net::UdpSocket;
 use std::path::Path;

@@ -16,7 +16,7 @@ use landbridge_lab::{
 };
 
 const PUBLIC: &[u8; 8] = b"-public-";
-const SECRET: &[u8; 8] = b"-secret-";
+pub(super) const SECRET: &[u8; 8] = b"-secret-";
 /// Several packets of the full size.
 const MESSAGE_WORDS: usize = 500;
 const PAUSE: Duration = Duration::from_millis(20);
@@ -49,7 +49,7 @@ impl Settings<'_> {
         format!(
             "apiVersion: v1\nkind: Node\nmetadata: {{name: {name}, annotations: {{{annotations}}}}}\nspec: {{podCIDRs: [{cidrs}]}}\n\
              status: {{addresses: [{addresses}, {more}]}}\n---\n\
-             apiVersion: v1\nkind: Pod\nmetadata: {{name: pod-{name}, namespace: shop}}\n\
+             apiVersion: v1\nkind: Pod\nmetadata: {{name: pod-{name}, namespace: shop, labels: {{app: {name}}}}}\n\
              spec: {{nodeName: {name}, containers: [{{name: idle, command: [sleep, infinity]}}]}}\n"
         )
     }

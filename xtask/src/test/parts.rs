@@ -153,6 +153,7 @@ const PARTS: &[Part] = &[
             "encryption::nodes_in_two_clouds_meet_at_their_public_addresses",
             "encryption::nodes_without_ipv4_encrypt",
             "encryption::the_kernel_and_the_library_work_with_each_other",
+            "encryption::ways::every_way_is_encrypted_whatever_happens_to_a_node",
         ],
     )
     .with_root(),

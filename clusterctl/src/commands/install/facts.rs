@@ -382,7 +382,10 @@ mod tests {
     #[test]
     fn values_of_earlier_versions_are_renamed_or_dropped() {
         let old = json!({"device": "eth0", "apiserver": {"node": "a1", "otherNodes": [], "replicas": 1}});
-        assert_eq!(with_new_names(old), json!({"devices": "eth0", "apiserver": {}, "etcd": {"enabled": false}}));
+        assert_eq!(
+            with_new_names(old),
+            json!({"devices": "eth0", "apiserver": {}, "etcd": {"enabled": false}})
+        );
     }
 
     #[test]
