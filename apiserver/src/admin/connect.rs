@@ -71,6 +71,7 @@ impl AdminContext {
             nodes: nodes.records.keys().map(ToString::to_string).collect(),
             can_encrypt: !self.is_chained(),
             is_chained: self.is_chained(),
+            lacks_flow_relay: self.config.hubble_relay_listen.is_none(),
             tunnel_port: reports.values().find_map(|report| report.tunnel_port).unwrap_or_default().into(),
         })
     }
@@ -157,6 +158,8 @@ impl AdminContext {
         self.keys.install(&peer.name, &user, &request.certificate, &peer.ca, now).await?;
         let confirmed = known.get(&peer.name).filter(|known| known.unconfirmed_until.is_none());
         let requested = if request.encrypt { EncryptionMode::On } else { EncryptionMode::Off };
+        // A command that repeats an interrupted one asks for nothing. That must not end the encryption.
+        let kept = if request.encrypt { confirmed } else { known.get(&peer.name) };
         let record = Peer {
             id: u16::try_from(peer.id).expect("`conflicts` has checked the ID"),
             endpoints: peer.endpoints,
@@ -165,7 +168,7 @@ impl AdminContext {
             node_cidrs: Some(node_cidrs),
             node_addresses: peer.addresses.nodes.into_iter().collect(),
             unconfirmed_until: confirmed.is_none().then(|| deadline(now, timeout_seconds)),
-            encryption: confirmed.map_or(requested, |known| known.encryption),
+            encryption: kept.map_or(requested, |known| known.encryption),
             flow_relays: known.remove(&peer.name).map(|known| known.flow_relays).unwrap_or_default(),
         };
         self.extend_reader(&peer.name, deadline(now, timeout_seconds)).await?;

@@ -158,7 +158,8 @@ async fn connect_all(pairs: Vec<(&Side, &Side, Options)>) -> anyhow::Result<()> 
             running.await
         }
     };
-    ensure!(failed == 0, "{failed} of {all} pairs have failed; the others are connected");
+    let others = if failed < all { "; the others are connected" } else { "" };
+    ensure!(failed == 0, "{failed} of {all} pairs have failed{others}");
     Ok(())
 }
 
@@ -281,6 +282,7 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     let is_connected = preflight::check(&near.description, &far.description)?;
     options.encryption = options.encryption.or((!is_connected).then_some(Encryption::On));
     preflight::check_encryption([&near.description, &far.description], options.encryption)?;
+    preflight::check_flows([&near.description, &far.description], options.share_flows)?;
     let of_far = near.add_peer(&far.description, None).await?.node_cidrs;
     let of_near = far.add_peer(&near.description, None).await?.node_cidrs;
     let (a, b) = (&near.description, &far.description);
@@ -308,9 +310,10 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     if is_connected {
         encryption::switch([&near, &far], options).await?;
     }
+    let mut signals = Signals::new()?;
     let outcome = tokio::select! {
         outcome = change_both(&mut near, &mut far, options, is_connected) => outcome,
-        signal = tokio::signal::ctrl_c() => Err(signal.map_or_else(Into::into, |()| anyhow!("interrupted"))),
+        () = signals.next() => Err(anyhow!("interrupted")),
     };
     if let Err(error) = outcome {
         if is_connected {

@@ -10,7 +10,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use futures_util::future::try_join_all;
 use landbridge_api::admin::RemovePeerRequest;
@@ -144,7 +144,10 @@ impl Apply {
                     },
                 )
             });
-        connect_all(pairs.collect()).await?;
+        connect_all(pairs.collect()).await.map_err(|error| match with(Action::Disconnect).count() {
+            0 => error,
+            count => anyhow!("{error:#}; so {count} pairs were not disconnected"),
+        })?;
 
         let mut is_complete = true;
         // One after the other, because each takes backends away that the next one may count on.

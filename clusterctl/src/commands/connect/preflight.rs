@@ -72,6 +72,21 @@ pub(super) fn check_encryption(
     Ok(())
 }
 
+/// Checks that both clusters can share their flows, if they have to.
+pub(super) fn check_flows(
+    clusters: [&DescribeClusterResponse; 2],
+    wanted: Option<bool>,
+) -> anyhow::Result<()> {
+    if let Some(cluster) = clusters.iter().find(|cluster| wanted == Some(true) && cluster.lacks_flow_relay) {
+        bail!(
+            "cluster {} has no flow relay, so it cannot share flows: set the chart value hubble.relay.enabled=true, or \
+             --hubble-relay-listen of its apiservers",
+            cluster.name
+        );
+    }
+    Ok(())
+}
+
 /// Checks that the new peers of each cluster fit together. The cluster itself would notice a conflict only after the first one.
 pub(super) fn check_neighbours<'a>(
     pairs: impl Iterator<Item = [&'a DescribeClusterResponse; 2]>,
