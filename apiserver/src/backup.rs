@@ -7,7 +7,8 @@
 //! store that may be old ─► they are admitted when all records were compared (`catch_up`)
 //! ```
 //!
-//! - The store is always right: copies are only read if it has never been written.
+//! - The store is always right: copies are only read if it has never been written. Only an external etcd also gets the revoked
+//!   keys at each start.
 //! - A copy that cannot be read stops the start. Otherwise identities would get new numbers, and clusters
 //!   would be disconnected.
 //! - The copies are written some 100 ms after a change: files by each replica, objects by the publisher. If that
@@ -121,6 +122,12 @@ impl Backup {
             );
             if !is_new_cluster {
                 rebuild::restore(store, &origin, &documents).await?;
+            }
+        } else if is_external {
+            // Its operator may have restored a snapshot.
+            match copies.read().await {
+                Ok(documents) => rebuild::revoke_again(store, &documents).await?,
+                Err(error) => warn!(error = format!("{error:#}"), "cannot read the copy of the revoked keys"),
             }
         }
         let is_rebuilt = rebuild::is_incomplete(store).await?;

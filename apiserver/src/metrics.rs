@@ -68,7 +68,7 @@ impl MetricSources {
         ] {
             encode_samples(encoder, name, help, None, [([], ConstGauge::new(value))])?;
         }
-        let StoreSpace { used, limit } = *self.store_space.borrow();
+        let StoreSpace { used, limit, .. } = *self.store_space.borrow();
         for (name, help, bytes) in [
             ("landbridge_apiserver_store_size", "Size of the cluster's store, with its history", used),
             ("landbridge_apiserver_store_limit", "Size at which the cluster's store refuses writes", limit),
@@ -248,7 +248,7 @@ mod tests {
         let sources = Arc::new(OnceLock::new());
         assert!(scrape(Arc::clone(&sources)).contains("landbridge_build_info"), "before the start, too");
         let publisher_pass_seconds = pass_seconds;
-        let (_space, store_space) = watch::channel(StoreSpace { used: 5, limit: 9 });
+        let (_space, store_space) = watch::channel(StoreSpace { used: 5, limit: 9, is_etcd_full: false });
         let dir = tempfile::tempdir().unwrap();
         let engine = Engine::open(EngineOptions::new(dir.path().join("store"))).await.unwrap();
         let (_objects, invalid_objects) = watch::channel(vec!["a mistake".to_owned()]);

@@ -389,7 +389,7 @@ async fn start_store(
     }
     let started = match &config.etcd {
         Some(etcd) => {
-            let store = LocalStore::start_external(options, etcd.clone(), &config.origin).await?;
+            let store = LocalStore::start_external(options, etcd.clone()).await?;
             // Without the flag, the next start restores the records from their copies.
             data_dir.put_store_aside()?;
             Ok(store)

@@ -106,12 +106,8 @@ impl LocalStore {
     /// Starts a proxy of an external etcd, and waits until that responds.
     ///
     /// # Errors
-    /// If the address is in use, a certificate cannot be read, or the etcd belongs to another cluster than `origin`.
-    pub async fn start_external(
-        options: StoreOptions,
-        etcd: EtcdOptions,
-        origin: &Origin,
-    ) -> anyhow::Result<Self> {
+    /// If the address is in use, a certificate cannot be read, or the etcd belongs to another installation.
+    pub async fn start_external(options: StoreOptions, etcd: EtcdOptions) -> anyhow::Result<Self> {
         let own = Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?.client_key();
         let (access, rules) = watch::channel(rules_at_start(&options.cluster, &own));
         let (listen, mut may_be_old) = (options.listen, true);
@@ -127,17 +123,19 @@ impl LocalStore {
         };
         let members = external::members(name, options.advertise, listen.port(), current);
         let CertificateFiles { ca, certificate, key } = options.server_certificate;
+        let owner = external::Owner { cluster: options.cluster, cas: ca.clone() };
         let tls = TlsFiles { ca, certificate, key }.into();
         let proxy = Proxy::start(ProxyOptions { listen, tls, rules, members: Arc::clone(&members), etcd });
         let proxy = proxy.with_context(|| format!("cannot start the proxy of etcd at {listen}"))?;
         let address = proxy.local_addr();
         let client = admin_client(address, options.admin_certificate)?;
         external::wait_until_etcd_responds(proxy.health()).await;
-        external::check_owner(&client, origin).await?;
+        owner.claim(&client).await?;
         let mut tasks = Tasks::new();
         tasks.spawn_cancellable("data of etcd", external::check_for_loss(proxy.health()));
         let members = StoreMembers(Members::External { list: members, proxy: Arc::new(proxy) });
-        let space = watch::channel(StoreSpace::default()).1;
+        let (space_sender, space) = watch::channel(StoreSpace::default());
+        tasks.spawn_cancellable("owner and space of etcd", owner.keep(client.clone(), space_sender));
         Ok(Self { server: None, members, address, access, client, space, may_be_old, tasks })
     }
 

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use landbridge_demo::Mesh;
-use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Etcd, Flags, Lab, LabName, Programs, try_wait_until, wait_until};
+use landbridge_lab::requirement::{Requirement, etcd, met};
+use landbridge_lab::{Etcd, Flags, Lab, LabName, LabSpec, Programs, try_wait_until, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 
@@ -135,4 +135,63 @@ fn an_agent_writes_only_its_own_keys(mesh: &Mesh) {
     }
     let members = admin.etcdctl(&mesh.a, &["member", "list"]).unwrap();
     assert!(members.contains("172.30.1.3:2379") && !members.contains(":2479"), "{members}");
+}
+
+/// Starts apiservers without agents on one etcd.
+#[test]
+fn an_etcd_has_one_owner_keeps_no_revoked_key_valid_and_says_when_it_is_full() {
+    if !met(&[Requirement::Namespaces, Requirement::Etcd]) {
+        return;
+    }
+    let (folder, programs) = (tempfile::tempdir().unwrap(), Programs::beside_this().unwrap());
+    let lab = Lab::start(LabSpec::new(LabName::unique("owner").unwrap()).with_clusters(1, 1, 0)).unwrap();
+    let (node, [ca, certificate, key]) = (lab.host("a1").unwrap(), &write_certificates(folder.path()));
+    let flags = [
+        "--trusted-ca-file",
+        ca,
+        "--cert-file",
+        certificate,
+        "--key-file",
+        key,
+        "--quota-backend-bytes=1000000",
+    ];
+    let _etcd = Etcd::start_cluster_on(std::slice::from_ref(&node), &flags).unwrap();
+    let shell = |script: &str| {
+        let mut command = node.command("bash").unwrap();
+        let start = format!(
+            "export ETCDCTL_ENDPOINTS=https://172.30.1.1:2479 ETCDCTL_CACERT={ca} ETCDCTL_CERT={certificate} ETCDCTL_KEY={key}
+            export PATH={}:{}:$PATH; mkdir -p manifests; echo '{{apiVersion: v1, kind: Namespace, metadata: {{name: shop}}}}' >new; mv new manifests/shop.yaml
+            serve() {{ exec landbridge-apiserver serve --cluster a --cluster-id 1 --manifests manifests --pod-cidr 10.1.0.0/16 --service-cidr 10.96.0.0/16 \\
+              --advertise https://172.30.1.1:2379 --data-dir $1 --admin-socket admin.sock --kvstore-endpoints $ETCDCTL_ENDPOINTS \\
+              --kvstore-ca {ca} --kvstore-cert {certificate} --kvstore-key {key}; }}
+            status() {{ clusterctl status unix://$PWD/admin.sock; }}",
+            programs.folder().display(),
+            etcd().unwrap().parent().unwrap().display(),
+        );
+        command.args(["-c", &format!("{start}\n{script} 2>&1")]).current_dir(folder.path());
+        command
+    };
+    let expect = |script: &str, text: &str| {
+        wait_until(text, || {
+            let output = String::from_utf8(shell(script).output().unwrap().stdout).unwrap();
+            if output.contains(text) { Ok(()) } else { Err(output) }
+        });
+    };
+    expect("etcdctl put cilium/state/identities/v1/id/1234 k8s:app=web", "OK");
+    expect("serve first", "this etcd has records of Cilium");
+    expect("etcdctl del --prefix cilium/", "1");
+
+    let revoked = "landbridge/local/revoked-keys/agent-a1/0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+    let first = node.spawn("first", shell("serve first")).unwrap();
+    expect("etcdctl get --prefix --keys-only cilium/synced/", "cilium/synced/a");
+    expect(&format!("etcdctl put {revoked} ''; grep -r agent-a1 first --include='revoked*'"), revoked);
+    drop(first);
+    expect("serve same-name", "belongs to another installation, of cluster \"a\"");
+
+    expect(&format!("etcdctl del {revoked}"), "1");
+    let first = node.spawn("again", shell("serve first")).unwrap();
+    expect(&format!("etcdctl get {revoked}"), revoked);
+    expect("head -c 300000 /dev/zero | etcdctl put large; status", "etcd is full");
+    drop(first);
+    expect("serve first", "etcd is full");
 }

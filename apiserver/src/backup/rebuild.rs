@@ -17,7 +17,7 @@ use std::time::Duration;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, Write};
 use landbridge_kvstore_schema::{
-    Area, ClusterEncryption, ClusterId, ClusterName, Identity, Keyspace, Label, LandbridgeKey,
+    Area, ClientKey, ClusterEncryption, ClusterId, ClusterName, Identity, Keyspace, Label, LandbridgeKey,
     LandbridgeRecord, NumericIdentity, Origin, Peer, RecordName, cluster_config_key, lost_cache_key,
 };
 use tokio::sync::watch;
@@ -88,6 +88,29 @@ pub(super) async fn restore(
         );
     } else {
         info!(records = count, "the store was empty, restored identities, peers and allocations");
+    }
+    Ok(())
+}
+
+/// Writes the revoked keys of the copies that the store lacks.
+pub(super) async fn revoke_again(
+    store: &KvClient,
+    copies: &BTreeMap<String, Document>,
+) -> Result<(), ClientError> {
+    let prefix = ClientKey::revoked();
+    let mut lost: BTreeSet<&String> =
+        copies.values().flat_map(Document::keys).filter(|key| prefix.contains(key.as_bytes())).collect();
+    for record in store.list(prefix.as_str()).await?.key_values {
+        lost.remove(&record.key);
+    }
+    if !lost.is_empty() {
+        warn!(
+            keys = lost.len(),
+            "the store is older than its copies, revoked keys again; check `clusterctl peers`"
+        );
+        store
+            .apply(lost.into_iter().map(|key| Write::Put { key: key.clone(), value: Vec::new() }).collect())
+            .await?;
     }
     Ok(())
 }

@@ -7,14 +7,14 @@
 //! Each replica runs a proxy at the port of the store. So users have the same addresses, certificates and permissions as with
 //! the embedded store, and etcd needs neither users nor routes for them.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
-use landbridge_kvstore_client::{Creation, KvClient, LeaseKeeper};
-use landbridge_kvstore_schema::{
-    Area, CLUSTER_CONFIG_PREFIX, ClusterConfig, ClusterName, LandbridgeKey, Origin,
-};
+use anyhow::{Context, anyhow, bail, ensure};
+use landbridge_daemon::chain;
+use landbridge_kvstore_client::{ClientError, Creation, KvClient, LeaseKeeper};
+use landbridge_kvstore_schema::{Area, ClusterName, LandbridgeKey};
 use landbridge_kvstore_server::engine::ClusterMember;
 use landbridge_kvstore_server::{EtcdHealth, ProxyMembers};
 use tokio::sync::watch;
@@ -22,7 +22,11 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::replicas::Replica;
+use super::space::{ETCD_IS_FULL, StoreSpace};
+use crate::pki::blocks;
+use crate::pki::private_files::read_text;
 
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// A replica that dies during its start delays the others for this time.
 const START_LOCK_TTL: Duration = Duration::from_secs(10);
@@ -63,28 +67,80 @@ pub(super) async fn wait_until_etcd_responds(mut health: watch::Receiver<EtcdHea
 /// Fails when etcd has lost data.
 pub(super) async fn check_for_loss(mut health: watch::Receiver<EtcdHealth>) -> anyhow::Result<()> {
     health.wait_for(|health| *health == EtcdHealth::LostData).await.context("the proxy of etcd has ended")?;
-    bail!("etcd has lost data, or is another one; the apiserver restores its records at the next start")
+    bail!(
+        "etcd has lost data, or is another one; the apiserver restores its records at the next start if etcd has none of them, \
+         and otherwise only the revoked certificates"
+    )
 }
 
-/// Refuses an etcd that another cluster uses, or Cilium. The publisher would delete their records.
-pub(super) async fn check_owner(store: &KvClient, origin: &Origin) -> anyhow::Result<()> {
-    for record in store.list(CLUSTER_CONFIG_PREFIX).await?.key_values {
-        let name = record.key.strip_prefix(CLUSTER_CONFIG_PREFIX).unwrap_or_default();
-        let config = ClusterName::new(name).ok().and_then(|name| {
-            ClusterConfig::decode(&name, origin.cluster_id.max_clusters(), &record.value).ok()
-        });
-        if config.as_ref().is_some_and(|config| config.capabilities.cached) {
-            continue;
-        }
-        let is_own = name == origin.keyspace.cluster.as_str()
-            && config.is_some_and(|config| config.id == origin.cluster_id)
-            && !store.list(Area::Shared.prefix().as_str()).await?.key_values.is_empty();
-        ensure!(
-            is_own,
-            "--kvstore-endpoints: this etcd has the records of another installation, of cluster {name}; use another etcd, or delete its keys below cilium/ and landbridge/"
-        );
+/// The record that says which installation uses an etcd. It has the name of the cluster, and the CAs that it trusts.
+pub(super) struct Owner {
+    pub(super) cluster: ClusterName,
+    /// File with these CAs.
+    pub(super) cas: PathBuf,
+}
+
+impl Owner {
+    fn key() -> String {
+        LandbridgeKey::new(Area::Lock, &["owner"]).expect("the segment is valid").to_string()
     }
-    Ok(())
+
+    fn value(&self) -> anyhow::Result<String> {
+        Ok(format!("{}\n{}", self.cluster, read_text(&self.cas)?))
+    }
+
+    /// Refuses an etcd that another installation uses, or Cilium. The publisher would delete their records.
+    pub(super) async fn claim(&self, store: &KvClient) -> anyhow::Result<()> {
+        const ADVICE: &str = "use another etcd, or delete its keys below cilium/ and landbridge/";
+        let (key, own) = (Self::key(), self.value()?);
+        let found = match store.get(&key).await? {
+            Some(found) => found,
+            // An owner writes its record before all others, so it is read after them.
+            None if !store.list("cilium/").await?.key_values.is_empty() => {
+                let found = store.get(&key).await?;
+                found.with_context(|| {
+                    format!("--kvstore-endpoints: this etcd has records of Cilium; {ADVICE}")
+                })?
+            }
+            None => match store.create(&key, own.clone().into_bytes(), None).await.map_err(with_advice)? {
+                Creation::Created { .. } => return Ok(()),
+                Creation::Exists(found) => found,
+            },
+        };
+        let found = String::from_utf8_lossy(&found.value);
+        let (name, cas) = found.split_once('\n').unwrap_or_default();
+        ensure!(
+            blocks(cas).any(|ca| own.contains(ca.trim())),
+            "--kvstore-endpoints: this etcd belongs to another installation, of cluster {name:?}; {ADVICE}"
+        );
+        Ok(())
+    }
+
+    /// Follows a replacement of the CA, and finds out whether etcd is full. Runs until the future is dropped.
+    pub(super) async fn keep(self, store: KvClient, space: watch::Sender<StoreSpace>) -> anyhow::Result<()> {
+        let mut written = String::new();
+        loop {
+            if let Ok(value) = self.value()
+                && value != written
+                && store.put(&Self::key(), value.clone(), None).await.is_ok()
+            {
+                written = value;
+            }
+            // A full etcd grants no lease. Its list of alarms would need the role root.
+            let tried = async { store.keep_lease(START_LOCK_TTL).await?.revoke().await };
+            let is_etcd_full = tried.await.is_err_and(|error| is_full(&error));
+            space.send_replace(StoreSpace { is_etcd_full, ..StoreSpace::default() });
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+fn is_full(error: &ClientError) -> bool {
+    chain(error).contains("database space exceeded")
+}
+
+fn with_advice(error: ClientError) -> anyhow::Error {
+    if is_full(&error) { anyhow!(ETCD_IS_FULL) } else { error.into() }
 }
 
 /// Waits until no other replica starts, so that only one fills an empty etcd. The lock ends with the lease.
@@ -93,7 +149,7 @@ pub(super) async fn check_owner(store: &KvClient, origin: &Origin) -> anyhow::Re
 /// If the store does not respond.
 pub(crate) async fn lock_start(store: &KvClient) -> anyhow::Result<LeaseKeeper> {
     let key = LandbridgeKey::new(Area::Lock, &["start"]).expect("the segment is valid").to_string();
-    let lease = store.keep_lease(START_LOCK_TTL).await?;
+    let lease = store.keep_lease(START_LOCK_TTL).await.map_err(with_advice)?;
     while !matches!(store.create(&key, Vec::new(), Some(lease.id())).await?, Creation::Created { .. }) {
         sleep(START_LOCK_INTERVAL).await;
     }

@@ -18,6 +18,9 @@ use tracing::{info, warn};
 /// A peer or an agent that was away for longer lists all records again.
 pub(super) const HISTORY: CompactionMode = CompactionMode::Periodic(Duration::from_mins(5));
 
+pub(super) const ETCD_IS_FULL: &str =
+    "etcd is full, and refuses writes; run etcdctl compact, defrag and alarm disarm there";
+
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Size of the store with its history, in bytes.
@@ -26,12 +29,17 @@ pub struct StoreSpace {
     pub used: u64,
     /// At this size, the store refuses writes.
     pub limit: u64,
+    /// Of an external etcd, only this is known.
+    pub is_etcd_full: bool,
 }
 
 impl StoreSpace {
     /// Describes the problem, if more than 80 % are in use.
     pub fn problem(self) -> Option<String> {
-        let Self { used, limit } = self;
+        let Self { used, limit, is_etcd_full } = self;
+        if is_etcd_full {
+            return Some(ETCD_IS_FULL.to_owned());
+        }
         self.uses_more_than(80).then(|| {
             format!(
                 "the store has {} of {} MiB, and refuses writes when it is full; delete objects that are no \
@@ -47,7 +55,11 @@ impl StoreSpace {
     }
 
     fn of(engine: &Engine) -> Self {
-        Self { used: engine.read(Store::size_bytes), limit: engine.quota_bytes().unwrap_or(u64::MAX) }
+        Self {
+            used: engine.read(Store::size_bytes),
+            limit: engine.quota_bytes().unwrap_or(u64::MAX),
+            is_etcd_full: false,
+        }
     }
 }
 
@@ -84,7 +96,7 @@ async fn free_space(engine: &Engine, freed_to: &mut u64) -> Result<(), ProposeEr
     if space.uses_more_than(80) && is_worth_it && engine.read(Store::compacted_revision) < revision {
         engine.propose(Command::Compact { revision }).await?;
         engine.compaction_finished().await;
-        let StoreSpace { used, limit } = StoreSpace::of(engine);
+        let StoreSpace { used, limit, .. } = StoreSpace::of(engine);
         *freed_to = used;
         warn!(before = space.used, used, limit, "the store was nearly full, deleted its history");
     }
@@ -132,7 +144,8 @@ mod tests {
 
     #[test]
     fn a_store_that_is_nearly_full_is_a_problem() {
-        let problem = |used: u64| StoreSpace { used: used << 20, limit: 2048 << 20 }.problem();
+        let problem =
+            |used: u64| StoreSpace { used: used << 20, limit: 2048 << 20, is_etcd_full: false }.problem();
         assert_eq!(problem(1600), None);
         assert!(problem(1700).unwrap().contains("1700 of 2048 MiB"));
         assert_eq!(StoreSpace::default().problem(), None, "not measured yet");
