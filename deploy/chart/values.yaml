@@ -15,6 +15,8 @@ clustermesh:
       # `NodePort` or `LoadBalancer` lets other clusters reach the store at these addresses, which stay the same if
       # the apiserver moves to another node. With `ClusterIP` they follow the addresses of its nodes, while one of these stays.
       type: ClusterIP
+      # The node port of the store; 0 for any
+      nodePort: 0
       # Of the Service, for example to ask a cloud for an internal load balancer
       annotations: {}
     # Where other clusters reach the store through NAT, such as `https://203.0.113.7:2479`. It replaces the addresses above
@@ -49,6 +51,8 @@ image:
   tag: ""
   # Such as `sha256:…`. It decides instead of the tag
   digest: ""
+  # With false, the digest is left out, as for a mirror that has changed it
+  useDigest: true
   # As in a pod
   pullPolicy: IfNotPresent
 # Secrets for the registry, such as `[{name: registry}]`
@@ -72,7 +76,7 @@ routingMode: tunnel
 tunnelPort: 8472
 # Has to be false: Landbridge adds no routes for `native`
 autoDirectNodeRoutes: false
-# Network interfaces to other nodes and to the outside, the same on all nodes, such as `eth0,eth1`. Default: all that have a route
+# Network interfaces to other nodes and to the outside, the same on all nodes, such as `eth0,eth1` or `eth+`. Default: all that have a route
 devices: ""
 # Largest packet that the network between all nodes forwards, in bytes. Default: the smallest MTU of `devices`
 MTU: 0
@@ -188,8 +192,14 @@ agent:
   resources: {}
 # Further variables of the agent, such as `[{name: LANDBRIDGE_AGENT_MASQUERADE_PORTS, value: 20000-29999}]`
 extraEnv: []
+# Of the pods of the agent
+podAnnotations: {}
+# The same
+podLabels: {}
 # Labels of the nodes that get an agent
 nodeSelector: {}
+# A further condition for these nodes, as in a pod
+affinity: {}
 # Nodes with other taints get no agent, and their pods no network. `clusterctl status` reports them as problems
 tolerations: [{operator: Exists}]
 # Of the agent

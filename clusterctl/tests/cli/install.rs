@@ -83,6 +83,13 @@ fn helm_renders_the_same_objects() {
                 "0".repeat(64)
             ),
         ),
+        (
+            r#"{"enabled": true, "resources": null, "tolerations": null, "extraEnv": null, "bpf": {"natMax": null}, "devices": ["eth+", "ens+"],
+                "k8sServicePort": "", "podLabels": {"team": "a"}, "podAnnotations": {"a": "b"}, "affinity": {"nodeAffinity": {"a": 1}},
+                "clustermesh": {"apiserver": {"service": {"type": "NodePort", "nodePort": 32379}}}}"#,
+            COMPLETE,
+            &format!("image.useDigest=false,image.digest=sha256:{}", "0".repeat(64)),
+        ),
         (others, COMPLETE, "apiserver.replicas=5,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x"),
     ] {
         std::fs::write(path, in_file).unwrap();

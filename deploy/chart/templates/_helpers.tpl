@@ -1,5 +1,5 @@
 {{- define "landbridge.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
+{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ if and .Values.image.useDigest .Values.image.digest }}@{{ .Values.image.digest }}{{ end }}
 {{- end -}}
 
 {{- /* The labels of an object, with further ones. */ -}}
@@ -43,7 +43,7 @@
 {{- if eq .Values.k8sServiceHost "auto" }}
 {{- with (lookup "discovery.k8s.io/v1" "EndpointSlice" "default" "kubernetes").ports }}{{ (index . 0).port }}{{ end }}
 {{- else }}
-{{- .Values.k8sServicePort }}
+{{- .Values.k8sServicePort | default 6443 }}
 {{- end }}
 {{- end -}}
 

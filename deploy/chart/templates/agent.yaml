@@ -7,6 +7,12 @@
 {{- if and (eq (include "landbridge.isChained" .) "true") (or .Values.migration.enabled .Values.encryption.enabled) }}
 {{- fail "cni.chainingMode: it works with neither migration.enabled nor encryption.enabled" }}
 {{- end }}
+{{- if gt (int .Values.cluster.id) (int .Values.clustermesh.maxConnectedClusters) }}
+{{- fail "cluster.id: it is above clustermesh.maxConnectedClusters" }}
+{{- end }}
+{{- if and .Values.etcd.endpoints (not .Values.etcd.enabled) (not (has "https://CHANGE-ME:2379" .Values.etcd.endpoints)) }}
+{{- fail "etcd.endpoints: also set etcd.enabled=true, or remove them" }}
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -29,13 +35,17 @@ spec:
     rollingUpdate: {maxUnavailable: {{ if .Values.cleanup }}"100%"{{ else }}{{ toJson .Values.maxUnavailable }}{{ end }}}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: landbridge-agent, app.kubernetes.io/part-of: landbridge}
+      labels: {{ include "landbridge.labels" (merge (dict "app.kubernetes.io/name" "landbridge-agent") .Values.podLabels) }}
+      annotations: {{ toJson .Values.podAnnotations }}
     spec:
       serviceAccountName: landbridge-agent
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       priorityClassName: {{ toJson .Values.priorityClassName }}
       hostNetwork: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.nodeSelector | toJson }}
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       tolerations:
         {{- if .Values.cleanup }}
         # A node may have got a taint after its agent started.
@@ -84,7 +94,7 @@ spec:
             - {name: LANDBRIDGE_AGENT_TLS_CA, value: /etc/landbridge/ca.crt}
             - {name: LANDBRIDGE_AGENT_TOKEN, value: /run/secrets/landbridge.io/token}
             {{- if .Values.devices }}
-            - {name: LANDBRIDGE_AGENT_UPLINK, value: {{ toJson .Values.devices }}}
+            - {name: LANDBRIDGE_AGENT_UPLINK, value: {{ join "," .Values.devices | toJson }}}
             {{- else }}
             - {name: LANDBRIDGE_AGENT_UPLINK, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- end }}
@@ -116,7 +126,7 @@ spec:
             - {{ toJson . }}
             {{- end }}
             {{- end }}
-          resources: {{ .Values.agent.resources | default .Values.resources | toJson }}
+          resources: {{ .Values.agent.resources | default .Values.resources | default (dict) | toJson }}
           # A new node waits for its range of pod addresses before the port is open.
           startupProbe: {httpGet: {host: 127.0.0.1, port: 9879, path: /healthz}, periodSeconds: 1, failureThreshold: 300}
           readinessProbe: {httpGet: {host: 127.0.0.1, port: 9879, path: /readyz}, periodSeconds: 2}

@@ -194,7 +194,7 @@ spec:
             - {name: KUBERNETES_SERVICE_HOST, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- else }}
             - name: KUBERNETES_SERVICE_HOST
-              value: {{ required "k8sServiceHost: set the address of the Kubernetes API, because there is no kube-proxy" (include "landbridge.apiHost" .) | quote }}
+              value: {{ required "k8sServiceHost: set the address of the Kubernetes API, because there is no kube-proxy; auto does not work with helm template" (include "landbridge.apiHost" .) | quote }}
             {{- end }}
             - {name: KUBERNETES_SERVICE_PORT, value: {{ include "landbridge.apiPort" . | quote }}}
             {{- end }}
@@ -272,7 +272,12 @@ spec:
   type: {{ toJson .Values.clustermesh.apiserver.service.type }}
   selector: {app.kubernetes.io/name: landbridge-apiserver}
   ports:
-    - {name: store, port: 2479, targetPort: 2479}
+    - name: store
+      port: 2479
+      targetPort: 2479
+      {{- if and .Values.clustermesh.apiserver.service.nodePort (ne .Values.clustermesh.apiserver.service.type "ClusterIP") }}
+      nodePort: {{ int .Values.clustermesh.apiserver.service.nodePort }}
+      {{- end }}
     # Open only while there are invites
     - {name: join, port: 2391, targetPort: 2391}
     {{- if .Values.hubble.relay.enabled }}

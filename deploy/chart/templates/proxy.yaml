@@ -24,6 +24,11 @@ spec:
       # It needs no address, and leaves this network at its start.
       hostNetwork: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.nodeSelector | toJson }}
+      {{- with .Values.affinity }}
+      {{- with .nodeAffinity }}
+      affinity: {nodeAffinity: {{ toJson . }}}
+      {{- end }}
+      {{- end }}
       tolerations:
         - {key: node.kubernetes.io/not-ready, operator: Exists}
         - {key: node.kubernetes.io/unreachable, operator: Exists}

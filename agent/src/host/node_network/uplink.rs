@@ -83,7 +83,7 @@ impl Uplinks {
         let is_found = |wanted: &String| {
             let address: Option<IpAddr> = wanted.parse().ok();
             let has_address = |uplink: &Uplink| address.is_some() && uplink.addresses.contains(&address);
-            self.iter().any(|uplink| uplink.name == *wanted || has_address(uplink))
+            self.iter().any(|uplink| has_name(&uplink.name, wanted) || has_address(uplink))
         };
         self.wanted.iter().filter(move |wanted| !is_found(wanted))
     }
@@ -129,7 +129,7 @@ fn choose(
     // Each interface with the addresses that it shall use.
     let mut chosen: Vec<(&LinkMessage, Vec<IpAddr>)> = Vec::new();
     let (mut of_node, mut missing) = (Vec::new(), Ok(()));
-    for wanted in wanted {
+    for wanted in wanted.iter().flat_map(|wanted| expanded(wanted, links, addresses)) {
         match find_wanted(wanted, links, addresses, routes) {
             Ok((link, address)) => {
                 let is_same = |(known, _): &(&LinkMessage, _)| known.header.index == link.header.index;
@@ -203,6 +203,20 @@ fn with_default_route<'a>(
 
 /// Returns the interface for a value of `--uplink`, and the address if it is one of the node. An address of the loopback
 /// is that of another interface.
+/// Whether an interface has a name. One with `+` at its end stands for all that begin like it, as in iptables and Cilium.
+fn has_name(name: &str, wanted: &str) -> bool {
+    wanted.strip_suffix('+').map_or(name == wanted, |start| name.starts_with(start))
+}
+
+/// Returns the interfaces with an address that a pattern stands for, or else `wanted` itself.
+fn expanded<'a>(wanted: &'a str, links: &'a [LinkMessage], addresses: &[HostAddress]) -> Vec<&'a str> {
+    let has_address =
+        |link: &&LinkMessage| addresses.iter().any(|found| found.interface == link.header.index);
+    let names: Vec<_> =
+        links.iter().filter(has_address).map(name).filter(|name| has_name(name, wanted)).collect();
+    if names.is_empty() { vec![wanted] } else { names }
+}
+
 fn find_wanted<'a>(
     wanted: &str,
     links: &'a [LinkMessage],
@@ -385,6 +399,7 @@ mod tests {
             (&["eth1"], "eth1 10.9.0.3"),
             (&["eth1", "eth0", "10.9.0.3"], "eth1 10.9.0.3, eth0 10.0.0.2"),
             (&["eth7", "eth1"], "eth1 10.9.0.3"),
+            (&["ens+", "eth+"], "eth0 10.0.0.2, eth1 10.9.0.3"),
             (&["10.9.0.3"], "eth1 10.9.0.3, eth0 10.0.0.2"),
             (&["fd00::2"], "eth0 10.0.0.2, eth1 10.9.0.3"),
             (&["192.0.2.1"], "eth0 192.0.2.1, eth1 192.0.2.1"),

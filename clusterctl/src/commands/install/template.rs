@@ -78,6 +78,7 @@ fn call(
             template.execute_template_to_string(name, &gotmpl::to_value(data)?).map_err(explain)?.into()
         }
         ("int", [value]) => number(value)?.into(),
+        ("join", [Text(_), Text(only)]) => only.as_str().into(),
         ("join", [Text(separator), Array(values)]) => {
             values.iter().map(text).collect::<Vec<_>>().join(separator).into()
         }

@@ -16,6 +16,9 @@ pub(super) const DEFAULTS: &str = include_str!("../../../../deploy/chart/values.
 /// Values of Cilium's chart and of earlier versions that are accepted, one in each line.
 const WITHOUT_EFFECT: &str = include_str!("../../../../deploy/chart/without-effect.txt");
 
+/// What the values of a dependency have from its parent: Helm adds the first, and the second is the usual `condition`.
+const OF_PARENTS: [&str; 2] = ["global", "enabled"];
+
 /// Values of the Helm chart.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -27,6 +30,7 @@ pub(super) struct Values {
     pub(super) ipam: Ipam,
     image: Image,
     image_pull_secrets: Vec<Map<String, Value>>,
+    #[schemars(pattern(r"^([A-Za-z0-9.-]*|[0-9A-Fa-f.]*:[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*)$"))]
     pub(super) k8s_service_host: String,
     #[schemars(schema_with = "port_schema")]
     pub(super) k8s_service_port: u16,
@@ -36,6 +40,7 @@ pub(super) struct Values {
     auto_direct_node_routes: bool,
     routing_mode: RoutingMode,
     tunnel_port: u16,
+    #[schemars(extend("type" = ["string", "array"]))]
     devices: String,
     #[serde(rename = "MTU")]
     mtu: u16,
@@ -61,10 +66,17 @@ pub(super) struct Values {
     dashboards: Dashboards,
     cni: Cni,
     cgroup: Cgroup,
+    #[serde(default)]
     resources: Map<String, Value>,
     agent: Agent,
+    #[serde(default)]
     extra_env: Vec<Map<String, Value>>,
+    pod_annotations: BTreeMap<String, String>,
+    pod_labels: BTreeMap<String, String>,
+    #[serde(default)]
+    affinity: Map<String, Value>,
     node_selector: BTreeMap<String, String>,
+    #[serde(default)]
     tolerations: Vec<Map<String, Value>>,
     priority_class_name: String,
     max_unavailable: NumberOrPercentage,
@@ -102,7 +114,7 @@ pub(super) enum IpamMode {
 }
 
 fn port_schema(_: &mut SchemaGenerator) -> Schema {
-    json_schema!({"type": ["integer", "string"], "minimum": 1, "maximum": 65535, "pattern": "^[0-9]{1,5}$"})
+    json_schema!({"type": ["integer", "string"], "minimum": 1, "maximum": 65535, "pattern": "^[0-9]{0,5}$"})
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -115,8 +127,11 @@ struct Agent {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Bpf {
     map_sizes: BTreeMap<String, u32>,
+    #[serde(default)]
     lb_map_max: u32,
+    #[serde(default)]
     ct_tcp_max: u32,
+    #[serde(default)]
     nat_max: u32,
 }
 
@@ -171,6 +186,7 @@ enum DnsResponseCode {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Cluster {
+    #[schemars(pattern(r"^([a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?)?$"))]
     pub(super) name: String,
     #[schemars(range(max = 511))]
     pub(super) id: u16,
@@ -187,6 +203,7 @@ struct ClusterMesh {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Etcd {
     enabled: bool,
+    #[schemars(inner(pattern(r"^https://")))]
     endpoints: Vec<String>,
     secret_name: String,
     ssl: bool,
@@ -206,6 +223,8 @@ struct StoreAccess {
 struct StoreService {
     #[serde(rename = "type")]
     service_type: ServiceType,
+    #[serde(rename = "nodePort")]
+    node_port: u16,
     annotations: Map<String, Value>,
 }
 
@@ -228,8 +247,10 @@ pub(super) struct Ipam {
 #[serde(deny_unknown_fields)]
 pub(super) struct IpamOperator {
     #[serde(rename = "clusterPoolIPv4PodCIDRList")]
+    #[schemars(inner(pattern(r"^[0-9.]+/[0-9]+$")))]
     pub(super) ipv4: Vec<String>,
     #[serde(rename = "clusterPoolIPv6PodCIDRList")]
+    #[schemars(inner(pattern(r"^[0-9A-Fa-f:]+/[0-9]+$")))]
     pub(super) ipv6: Vec<String>,
 }
 
@@ -240,6 +261,7 @@ struct Image {
     tag: String,
     #[schemars(pattern(r"^(sha256:[0-9a-f]{64})?$"))]
     digest: String,
+    use_digest: bool,
     pull_policy: String,
 }
 
@@ -366,6 +388,7 @@ impl Values {
         for layer in layers {
             merge(&mut values, &normalized(layer.clone()).0);
         }
+        remove_nulls(&mut values);
         serde_path_to_error::deserialize(values).context("invalid value for the chart")
     }
 
@@ -468,7 +491,14 @@ pub(super) fn normalized(mut values: Value) -> (Value, Vec<&'static str>) {
     let without_effect = WITHOUT_EFFECT.lines().filter(|path| remove(path).is_some()).collect();
     if let Some(values) = values.as_object_mut() {
         // The cluster has the address.
-        values.retain(|name, value| name != "global" && (name != "k8sServiceHost" || *value != "auto"));
+        values.retain(|name, value| name != "k8sServiceHost" || *value != "auto");
+        values.retain(|name, value| {
+            !OF_PARENTS.contains(&name.as_str()) && (name != "k8sServicePort" || *value != "")
+        });
+        if let Some(Value::Array(devices)) = values.get("devices") {
+            let names: Vec<_> = devices.iter().filter_map(Value::as_str).collect();
+            values["devices"] = names.join(",").into();
+        }
         for (name, value) in values {
             *value = match (name.as_str(), value.as_str()) {
                 ("k8sServicePort", Some(text)) => scalar(text),
@@ -479,6 +509,14 @@ pub(super) fn normalized(mut values: Value) -> (Value, Vec<&'static str>) {
         }
     }
     (values, without_effect)
+}
+
+/// As in Helm, `null` removes a default.
+fn remove_nulls(values: &mut Value) {
+    if let Value::Object(values) = values {
+        values.retain(|_, value| !value.is_null());
+        values.values_mut().for_each(remove_nulls);
+    }
 }
 
 /// Overwrites the fields of `values` with those of `layer`. Lists are replaced.
@@ -621,8 +659,7 @@ mod tests {
             schemars::generate::SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
         let mut schema =
             serde_json::to_value(generator.into_generator().into_root_schema_for::<Values>()).unwrap();
-        // Helm adds `global` to the values of a dependency.
-        for path in WITHOUT_EFFECT.lines().chain(["global"]) {
+        for path in WITHOUT_EFFECT.lines().chain(OF_PARENTS) {
             let field = path.split('.').fold(&mut schema, |parent, name| &mut parent["properties"][name]);
             assert!(field.is_null(), "{path} has an effect");
             *field = json!(true);
