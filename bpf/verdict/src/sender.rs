@@ -11,6 +11,17 @@ use landbridge_bpf_maps::{Address, NodeNumber, Reason, identity};
 
 use crate::identity::{Ipcache, cluster_of, is_allocated};
 
+/// Whether Cilium gives this identity to senders that are neither nodes nor pods with known labels: `unmanaged` (3), `health`
+/// (4), `init` (5) and `ingress` (8), in `pkg/identity/numericidentity.go`.
+///
+/// These numbers name no cluster, so a rule that denies a cluster would miss them. The receiver takes the identity that it
+/// has for the source address instead.
+#[inline(always)]
+#[must_use]
+pub const fn is_placeholder(claimed: u32) -> bool {
+    matches!(claimed, 3..=5 | 8)
+}
+
 /// Checks a packet from `source` with the identity `claimed` (the VNI), in a tunnel from the underlay address
 /// `tunnel_source`. `shift` is the number of identity bits below the cluster ID.
 ///

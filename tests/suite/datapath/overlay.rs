@@ -230,6 +230,7 @@ fn spoofed_packets_from_the_tunnel_are_dropped() {
     refused("a node's router as a pod", &b, pod.identity, b_router, invalid);
     refused("a new pod of another cluster", &b, identity_of(3, 300), new_pod, invalid);
     refused("a pod of this node", &b, receiver.identity, mesh.a.pods[1].address, unknown);
+    refused("an ingress proxy of another node", &stranger, 8, new_pod, unknown);
     refused("an unknown address", &b, pod.identity, Ipv4Addr::new(10, 9, 9, 9), unknown);
     refused("a valid packet from another host", &stranger, pod.identity, pod.address, unknown);
     assert!(target.recv(&mut [0; 8]).is_err(), "none of them arrives");
@@ -239,6 +240,9 @@ fn spoofed_packets_from_the_tunnel_are_dropped() {
         ("a pod whose record is old", other.identity, pod.address),
         ("a new pod", identity_of(2, 999), new_pod),
         ("a node", identity::REMOTE_NODE, b_router),
+        ("the health endpoint of Cilium", identity::HEALTH, new_pod),
+        ("a pod whose labels Cilium does not know yet", 5, pod.address),
+        ("the ingress proxy of Cilium", 8, new_pod),
     ] {
         b.send_to(&vxlan(vni, source, receiver.address, port), a).unwrap();
         assert!(matches!(target.recv(&mut [0; 8]), Ok(0)), "{name} as itself: {}", mesh.a.drops());

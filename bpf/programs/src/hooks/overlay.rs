@@ -4,6 +4,7 @@ use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{
     Address, Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity,
 };
+use landbridge_bpf_verdict::sender::is_placeholder;
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, icmp_error::IcmpError};
 
 use crate::config::{is_masquerading, is_of_this_node, is_uplink, overlay_interface};
@@ -53,13 +54,15 @@ fn ingress(ctx: &TcContext) -> Outcome {
     }
     let mut tunnel = TunnelKey::default();
     read_arrival_key(ctx, &mut tunnel).or_drop(IN)?;
-    let (claimed, tunnel_source) = (tunnel.identity, &tunnel.source);
+    let tunnel_source = &tunnel.source;
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {
         return dropped(Reason::UNSUPPORTED_PROTOCOL);
     }
     let len = ctx.len();
     let generation = generation();
+    let claimed =
+        if is_placeholder(tunnel.identity) { ipcache_entry(&flow.source).identity } else { tunnel.identity };
     check_sender(&flow.source, tunnel_source, claimed).or_drop(IN)?;
     // A node may only send ICMP errors about addresses behind itself.
     if flow.is_error() && ipcache_entry(&flow.origin).node != ipcache_entry(&flow.source).node {
