@@ -38,6 +38,8 @@ pub struct MeshNode {
     /// Addresses that answer health probes, one for each IP family with a pod CIDR. IPv4 comes first. Without any pod CIDR,
     /// these are internal addresses.
     pub health: Vec<IpAddr>,
+    /// Whether the node has its router and health addresses elsewhere than Landbridge puts them. Cilium takes any free ones.
+    pub is_cilium: bool,
     /// For WireGuard.
     pub keys: Option<NodeKeys>,
     /// See [`Node::wireguard_endpoints`].
@@ -56,7 +58,7 @@ impl MeshNode {
         let pod_cidrs: Vec<_> = node.pod_cidrs().collect();
         // An address from the record counts only within the node's own pod CIDRs. Otherwise the address has a
         // fixed offset there (DESIGN, node addresses).
-        let in_pod_cidrs = |declared: Vec<IpAddr>, offset| {
+        let in_pod_cidrs = |declared: &[IpAddr], offset| -> Vec<IpAddr> {
             let of_family = |is_v4: bool| {
                 let cidrs = || pod_cidrs.iter().filter(move |cidr| cidr.network().is_ipv4() == is_v4);
                 let declared = declared.iter().copied().find(|ip| cidrs().any(|cidr| cidr.contains(*ip)));
@@ -64,19 +66,26 @@ impl MeshNode {
             };
             [true, false].into_iter().filter_map(of_family).collect()
         };
+        let routers = in_pod_cidrs(&of_type(AddressType::CiliumInternalIp).collect::<Vec<_>>(), 1);
         let health = (node.ipv4_health.map(IpAddr::V4).into_iter()).chain(node.ipv6_health.map(IpAddr::V6));
-        let health = if pod_cidrs.is_empty() {
+        let mut health: Vec<_> = health.collect();
+        let is_cilium = routers != in_pod_cidrs(&[], 1) || in_pod_cidrs(&health, 2) != in_pod_cidrs(&[], 2);
+        if pod_cidrs.is_empty() {
             // Behind another CNI.
-            health.filter(|ip| internal.contains(ip)).collect()
+            health.retain(|ip| internal.contains(ip));
+        } else if is_cilium {
+            // Its health endpoint ends with its agent, while pods go on. The kernel answers at the router address.
+            health.clone_from(&routers);
         } else {
-            in_pod_cidrs(health.collect(), 2)
-        };
+            health = in_pod_cidrs(&health, 2);
+        }
         Some(Self {
             name: NodeRef { cluster: cluster.clone(), node: node.name.clone() },
             cluster_id,
             underlay: underlay.or_else(|| of_type(AddressType::ExternalIp).next())?,
-            routers: in_pod_cidrs(of_type(AddressType::CiliumInternalIp).collect(), 1),
+            routers,
             health,
+            is_cilium,
             internal,
             pod_cidrs,
             keys: node.wireguard_keys(),
@@ -86,7 +95,7 @@ impl MeshNode {
 
     /// Addresses of the node in its pod CIDRs.
     pub(crate) fn overlay_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.routers.iter().chain(&self.health).copied()
+        self.routers.iter().chain(self.health.iter().filter(|_| !self.is_cilium)).copied()
     }
 
     /// The gateway addresses of its pods, each with the node's own address of the same IP family.

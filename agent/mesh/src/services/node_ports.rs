@@ -53,6 +53,7 @@ mod tests {
             pod_cidrs: Vec::new(),
             routers: Vec::new(),
             health: Vec::new(),
+            is_cilium: false,
         }
     }
 

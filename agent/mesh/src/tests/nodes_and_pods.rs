@@ -133,7 +133,11 @@ fn router_and_health_addresses_must_be_in_the_pod_cidr() {
         ..bare_node("b9")
     };
     for (router, health, expected) in [
-        ("10.2.9.201", "10.2.9.77", ("10.2.9.201", "10.2.9.77")),
+        ("10.2.9.1", "10.2.9.2", ("10.2.9.1", "10.2.9.2")),
+        // Nodes of Cilium are probed at their router address.
+        ("10.2.9.201", "10.2.9.77", ("10.2.9.201", "10.2.9.201")),
+        ("10.2.9.1", "10.2.9.77", ("10.2.9.1", "10.2.9.1")),
+        ("10.2.9.201", "8.8.8.8", ("10.2.9.201", "10.2.9.201")),
         ("8.8.8.8", "10.1.1.9", ("10.2.9.1", "10.2.9.2")),
     ] {
         let mesh = mesh_with_nodes([node_record("b", &node(router, health))]);

@@ -109,6 +109,7 @@ mod tests {
             pod_cidrs: vec!["10.1.2.0/24".parse().unwrap(), "fd10:1:2::/64".parse().unwrap()],
             routers: Vec::new(),
             health: Vec::new(),
+            is_cilium: false,
         }
     }
 
