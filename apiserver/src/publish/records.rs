@@ -148,7 +148,8 @@ pub(super) fn cluster_records(
             synced_canaries: true,
             cached: false,
             max_connected_clusters: cluster_id.max_clusters().get().into(),
-            service_exports_enabled: Some(false),
+            // Also with `false`, Cilium would wait for the marker of service exports.
+            service_exports_enabled: None,
             endpoint_slices_export_mode: EndpointSlicesExportMode::ServicesOnly,
             encryption: ClusterEncryption::new(facts.encryption, &facts.cidrs.pods),
         },
