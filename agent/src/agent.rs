@@ -48,10 +48,10 @@ use crate::server::GrpcServer;
 use crate::server::node_api::{NodeService, NodeSocket};
 use crate::services::address_announcer::AddressAnnouncer;
 use crate::services::backend_health::OutlierDetector;
-use crate::services::health_check_ports;
 use crate::services::kube_proxy_ports;
 use crate::services::slow_start_file::SlowStartFile;
 use crate::services::sockets::{DrainedSockets, SocketTerminator};
+use crate::services::{cilium_health, health_check_ports};
 use crate::status::map_pressure::MapPressure;
 use crate::status::metrics::{NodeMetrics, register_pass_duration};
 use crate::status::report::{ReportSources, Reporter};
@@ -360,6 +360,8 @@ impl Agent {
         if let Some(direct_peers) = self.direct_peers {
             tasks.spawn_cancellable("direct peers", direct_peers.run());
         }
+        let nodes = self.prober.targets();
+        tasks.spawn_cancellable("probes of Cilium", async move { cilium_health::run(nodes).await });
         let prober = self.prober.run(stop.clone());
         tasks.spawn("health probes", async move { prober.await.context("cannot probe other nodes") });
         tasks.spawn_on_own_thread("monitor", async move { self.monitor.run().await });

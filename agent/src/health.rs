@@ -40,6 +40,7 @@ pub(crate) struct TargetAddresses {
     pub(crate) router: IpAddr,
     /// Set if its path forwards smaller packets than pods may send.
     pub(crate) packet_len: Option<u16>,
+    pub(crate) is_cilium: bool,
 }
 
 /// Results of the probes.
@@ -116,6 +117,10 @@ impl HealthProber {
             published_changes: 0,
         };
         Ok((task, results))
+    }
+
+    pub(crate) fn targets(&self) -> watch::Receiver<Targets> {
+        self.targets.clone()
     }
 
     /// Probes until `stop`.

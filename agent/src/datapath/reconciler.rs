@@ -621,6 +621,7 @@ impl Reconciler {
                 health: usable(&node.health)?,
                 router: usable(&node.routers).or_else(|| usable(&node.health))?,
                 packet_len: self.mesh.encryption().mtu(node),
+                is_cilium: node.is_cilium,
             },
         ))
     }

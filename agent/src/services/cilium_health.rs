@@ -1,0 +1,66 @@
+//! Answers the HTTP probes of Cilium's agents, while the mesh has such nodes.
+//!
+//! They call `GET /hello` at the address of each node, and at its health address (`pkg/health/probe/responder`).
+
+use axum::Router;
+use axum::routing::get;
+use landbridge_daemon::http;
+use tokio::sync::watch;
+
+use crate::health::Targets;
+use crate::services::health_check_ports::listen;
+
+const PORT: u16 = 4240;
+
+/// Opens and closes the port as nodes of Cilium come and go. Never returns.
+pub(crate) async fn run(mut nodes: watch::Receiver<Targets>) -> ! {
+    let has_cilium = |nodes: &Targets| nodes.values().any(|node| node.is_cilium);
+    while nodes.wait_for(has_cilium).await.is_ok() {
+        let serve =
+            async { http::serve(listen(None, PORT).await, Router::new().route("/hello", get(()))).await };
+        tokio::select! {
+            () = serve => {}
+            _ = async { nodes.wait_for(|nodes| !has_cilium(nodes)).await.is_ok() } => {}
+        }
+    }
+    // The reconciler has ended, and its error is the one to report.
+    std::future::pending().await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
+    use landbridge_agent_mesh::NodeRef;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
+    use tokio::task::yield_now;
+
+    use super::*;
+    use crate::health::TargetAddresses;
+
+    fn nodes(is_cilium: bool) -> Targets {
+        let (name, address) = (
+            NodeRef { cluster: "b".parse().unwrap(), node: "b1".parse().unwrap() },
+            IpAddr::from([10, 2, 1, 9]),
+        );
+        [(name, TargetAddresses { health: address, router: address, packet_len: None, is_cilium })].into()
+    }
+
+    #[tokio::test]
+    async fn the_port_is_open_only_for_cilium() {
+        let (sender, receiver) = watch::channel(Targets::new());
+        let _task = tokio::spawn(run(receiver));
+        for is_cilium in [false, true, false] {
+            sender.send_replace(nodes(is_cilium));
+            // The runtime has one thread, so the task has its turn now.
+            yield_now().await;
+            let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)).await;
+            assert_eq!(stream.is_ok(), is_cilium);
+            let (Ok(mut stream), mut response) = (stream, String::new()) else { continue };
+            stream.write_all(b"GET /hello HTTP/1.1\r\nHost: node\r\n\r\n").await.unwrap();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\n"), "{response}");
+        }
+    }
+}
