@@ -20,6 +20,7 @@
 
 mod authority;
 mod certificate;
+mod foreign_ca;
 mod issue;
 mod manual;
 mod request;
@@ -37,6 +38,7 @@ use tokio::sync::watch;
 pub(crate) use authority::blocks;
 pub use authority::{Authority, AuthorityFiles};
 pub use certificate::{Certificate, CertificateError};
+pub use foreign_ca::sign_with_foreign_ca;
 pub use issue::{ADMIN_VALIDITY, AGENT_VALIDITY, PEER_VALIDITY, replica_user};
 pub use landbridge_kvstore_schema::store_name;
 pub(crate) use request::request_for;
@@ -274,6 +276,19 @@ impl Pki {
         now: SystemTime,
     ) -> Result<String, RequestError> {
         self.sign(&User::Remote(peer.clone()), PEER_VALIDITY, request, now)
+    }
+
+    /// Like [`Pki::sign_request`], for a peer that cannot renew its certificate. Only its revocation or the end of the CA ends it.
+    ///
+    /// # Errors
+    /// [`RequestError`] as for [`Pki::sign_request`].
+    pub fn sign_lasting_request(
+        &self,
+        peer: &ClusterName,
+        request: &str,
+        now: SystemTime,
+    ) -> Result<String, RequestError> {
+        self.sign(&User::Remote(peer.clone()), issue::CA_VALIDITY, request, now)
     }
 
     /// Signs a request of the agent of `node`. Returns a certificate for the user `agent-<node>`, in PEM

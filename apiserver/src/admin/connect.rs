@@ -33,8 +33,8 @@ use crate::config::ObjectSource;
 use crate::objects::addresses::{Ipam, local_addresses, url_host};
 use crate::peers::compatibility::{ClusterDescription, LocalCluster, conflicts, network_conflict};
 use crate::peers::{copied_nodes, mirrored_clusters};
-use crate::pki::Certificate;
 use crate::pki::user::User;
+use crate::pki::{Certificate, Pki};
 use crate::store::revocation;
 use landbridge_kvstore_schema::Addresses;
 
@@ -92,11 +92,13 @@ impl AdminContext {
         &self,
         peer: &str,
         request: &str,
+        is_lasting: bool,
         now: SystemTime,
     ) -> Result<String, AdminError> {
         let peer = self.parse_peer(peer)?;
         self.check_ca()?;
-        let certificate = self.pki.sign_request(&peer, request, now)?;
+        let sign = if is_lasting { Pki::sign_lasting_request } else { Pki::sign_request };
+        let certificate = sign(&self.pki, &peer, request, now)?;
         let _lock = self.connect_lock.lock().await;
         let key = Grantee::key(&peer).to_string();
         let existing = self

@@ -178,7 +178,7 @@ impl Join for InvitedJoin {
         self.count_certificate(&guest).await?;
         let certificate_request = &request.get_ref().certificate_request;
         let signed =
-            self.0.sign_certificate(guest.name.as_str(), certificate_request, SystemTime::now()).await;
+            self.0.sign_certificate(guest.name.as_str(), certificate_request, false, SystemTime::now()).await;
         Ok(Response::new(SignCertificateResponse { certificate: signed? }))
     }
 

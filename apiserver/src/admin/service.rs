@@ -51,8 +51,9 @@ impl Admin for AdminService {
         &self,
         request: Request<SignCertificateRequest>,
     ) -> Result<Response<SignCertificateResponse>, Status> {
-        let SignCertificateRequest { peer, certificate_request } = request.into_inner();
-        let certificate = self.0.sign_certificate(&peer, &certificate_request, SystemTime::now()).await?;
+        let SignCertificateRequest { peer, certificate_request, is_lasting } = request.into_inner();
+        let certificate =
+            self.0.sign_certificate(&peer, &certificate_request, is_lasting, SystemTime::now()).await?;
         Ok(Response::new(SignCertificateResponse { certificate }))
     }
 

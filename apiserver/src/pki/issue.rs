@@ -14,7 +14,7 @@ use crate::pki::user::User;
 
 const DAY: Duration = Duration::from_hours(24);
 
-const CA_VALIDITY: Duration = DAY.saturating_mul(3653);
+pub(super) const CA_VALIDITY: Duration = DAY.saturating_mul(3653);
 const SERVER_VALIDITY: Duration = DAY.saturating_mul(365);
 /// Validity of certificates for users of this cluster.
 pub const ADMIN_VALIDITY: Duration = DAY.saturating_mul(365);

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config, Error};
 
@@ -67,6 +68,27 @@ impl Connection {
         let client = Client::try_from(config).context("cannot create a client of the Kubernetes API")?;
         Ok(Self { client, context, server })
     }
+}
+
+/// The error for a Kubernetes cluster without Landbridge.
+#[derive(Debug)]
+pub(crate) struct NotInstalled;
+
+impl std::error::Error for NotInstalled {}
+
+impl std::fmt::Display for NotInstalled {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Landbridge is not installed there: use `clusterctl install --wait`")
+    }
+}
+
+/// Returns the namespace of the program with this `ClusterRoleBinding`, if it is installed.
+///
+/// Only an administrator of the cluster can write a binding. Any user can give a pod or a `ConfigMap` a name or a label.
+pub(crate) async fn namespace_of(client: &Client, binding: &str) -> anyhow::Result<Option<String>> {
+    let binding =
+        kube::Api::<ClusterRoleBinding>::all(client.clone()).get_opt(binding).await.map_err(api_error)?;
+    Ok(binding.and_then(|binding| binding.subjects?.into_iter().next()?.namespace))
 }
 
 /// Turns an error of the Kubernetes API into one with its message only.

@@ -11,6 +11,7 @@
 
 mod api;
 mod apply;
+mod cilium;
 mod encryption;
 mod preflight;
 mod verify;
@@ -37,12 +38,14 @@ use tokio::time::{Instant as Deadline, sleep};
 
 use self::api::{Api, Invited};
 pub(crate) use self::apply::Apply;
+pub(crate) use self::cilium::{Cilium, CiliumOptions};
 pub(crate) use self::encryption::Encryption;
 use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
 use crate::commands::node_cidrs::listed;
 use crate::runtime;
 use crate::terminal::completion::clusters;
+use crate::terminal::confirmation::ask;
 use crate::terminal::signals::Signals;
 
 /// Time between two looks at the state of both clusters.
@@ -51,6 +54,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PAIRS_AT_ONCE: usize = 66;
 /// Added to the timeout for the steps before and after the verification.
 const CONFIRM_MARGIN: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// A kubelet needs up to two minutes to show a changed Secret to a pod.
+const CILIUM_TIMEOUT: Duration = Duration::from_mins(5);
 /// With the margin it stays below one hour, the longest time for which clusters keep an unconfirmed peer.
 const MAX_TIMEOUT: Duration = Duration::from_mins(30);
 
@@ -65,7 +71,7 @@ const MAX_TIMEOUT: Duration = Duration::from_mins(30);
 /// For clusters that are connected already, it renews the certificates, the addresses of the stores and the pod CIDRs. Only
 /// `clusterctl node-cidrs` changes where they may have nodes.
 ///
-/// A cluster on Kubernetes has the name of its context in the kubeconfig.
+/// A cluster on Kubernetes has the name of its context in the kubeconfig. One of two clusters may run Cilium instead of Landbridge.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Connect {
@@ -75,9 +81,10 @@ pub(crate) struct Connect {
     /// Second cluster. With more, all pairs are connected at the same time
     #[arg(value_name = "PEER", required = true, add = clusters())]
     far: Vec<String>,
-    /// Undo all steps if the nodes are not connected after this time, at most 30m
-    #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = parse_timeout)]
-    timeout: humantime::Duration,
+    /// Undo all steps if the nodes are not connected after this time, at most 30m [default: 30s; 5m with Cilium; 30m with
+    /// --cilium-values]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    timeout: Option<humantime::Duration>,
     /// Whether each cluster may read the flows of the other, for `clusterctl observe` and Hubble [default: unchanged, at
     /// first false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -90,6 +97,8 @@ pub(crate) struct Connect {
     dry_run: bool,
     #[command(flatten)]
     contexts: Contexts,
+    #[command(flatten)]
+    cilium: CiliumOptions,
 }
 
 const EXAMPLES: &str = "\
@@ -110,11 +119,14 @@ impl Connect {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let all = self.contexts.find_all(&[std::slice::from_ref(&self.near), &self.far].concat())?;
         let Self { share_flows, encryption, dry_run, .. } = self;
-        let options =
-            Options { timeout: *self.timeout, share_flows, encryption, dry_run, progress: Progress::Steps };
         runtime()?.block_on(async {
             // All have to respond before any is changed.
-            let sides = try_join_all(all.into_iter().map(Side::open)).await?;
+            let sides =
+                try_join_all(all.into_iter().map(|context| Side::open_any(context, &self.cilium))).await?;
+            let timeout = self
+                .timeout
+                .map_or_else(|| sides.iter().map(Side::timeout).fold(TIMEOUT, Duration::max), Into::into);
+            let options = Options { timeout, share_flows, encryption, dry_run, progress: Progress::Steps };
             if let [near, far] = &sides[..] {
                 return connect(near.clone(), far.clone(), options).await;
             }
@@ -280,7 +292,16 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     ensure!(!near.shared.is_interrupted.get(), "interrupted");
     progress.step("Preflight")?;
     let is_connected = preflight::check(&near.description, &far.description)?;
-    options.encryption = options.encryption.or((!is_connected).then_some(Encryption::On));
+    let has_cilium = near.is_cilium() || far.is_cilium();
+    if has_cilium {
+        preflight::check_cilium(
+            near.is_cilium() && far.is_cilium(),
+            options.encryption,
+            options.share_flows,
+        )?;
+    } else {
+        options.encryption = options.encryption.or((!is_connected).then_some(Encryption::On));
+    }
     preflight::check_encryption([&near.description, &far.description], options.encryption)?;
     preflight::check_flows([&near.description, &far.description], options.share_flows)?;
     let of_far = near.add_peer(&far.description, None).await?.node_cidrs;
@@ -295,19 +316,29 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         a.pod_cidrs.join(", "),
         b.pod_cidrs.join(", ")
     ))?;
-    progress.success(format_args!(
-        "{near} may have nodes in {}, and {far} in {}",
-        listed(&of_near),
-        listed(&of_far)
-    ))?;
-    let skew = near.clock_ahead_micros.abs_diff(far.clock_ahead_micros);
-    progress.success(format_args!("clocks differ by {}", millis(skew)))?;
+    if has_cilium {
+        let (own, other, cidrs) =
+            if far.is_cilium() { (&near, &far, &of_far) } else { (&far, &near, &of_near) };
+        progress.success(format_args!(
+            "{other} runs Cilium with settings that fit, and may have nodes in {}",
+            listed(cidrs)
+        ))?;
+        agree_to_cilium(own, other, options, is_connected)?;
+    } else {
+        progress.success(format_args!(
+            "{near} may have nodes in {}, and {far} in {}",
+            listed(&of_near),
+            listed(&of_far)
+        ))?;
+        let skew = near.clock_ahead_micros.abs_diff(far.clock_ahead_micros);
+        progress.success(format_args!("clocks differ by {}", millis(skew)))?;
+    }
     if options.dry_run {
         return progress
             .result(format_args!("clusters {near} and {far} can be connected; nothing was changed"));
     }
 
-    if is_connected {
+    if is_connected && !has_cilium {
         encryption::switch([&near, &far], options).await?;
     }
     let mut signals = Signals::new()?;
@@ -325,6 +356,23 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     progress.result(format_args!("connected {near} and {far} in {:.1} s", start.elapsed().as_secs_f64()))
 }
 
+/// Shows what would change in a Cilium cluster, and asks whether plain traffic is acceptable.
+fn agree_to_cilium(own: &Side, other: &Side, options: Options, is_connected: bool) -> anyhow::Result<()> {
+    options.progress.step(format_args!("In cluster {other}"))?;
+    for change in other.api.cilium().into_iter().flat_map(|cilium| cilium.changes(&own.description.name)) {
+        options.progress.step(format_args!("  - {}", escaped(&change)))?;
+    }
+    let plain = format!("the traffic between {own} and {other} will not be encrypted");
+    options.progress.step(format_args!("  {} {plain}", Mark::Warning))?;
+    let is_alone = options.progress == Progress::Steps;
+    if options.encryption.is_some() || is_connected || options.dry_run && is_alone {
+        return Ok(());
+    }
+    let answer = if is_alone { ask("Connect them?")? } else { None };
+    ensure!(answer == Some(true), "nothing was changed, because {plain}; --encryption off accepts that");
+    Ok(())
+}
+
 /// All steps that change something. If one fails, the caller undoes them.
 async fn change_both(
     near: &mut Side,
@@ -335,9 +383,9 @@ async fn change_both(
     progress.step("Certificates")?;
     let for_near = near.certificate_from(far).await?;
     let for_far = far.certificate_from(near).await?;
-    progress.success(format_args!(
-        "{near} and {far} signed certificates for each other; private keys stay in their cluster"
-    ))?;
+    let has_cilium = near.is_cilium() || far.is_cilium();
+    let keys = if has_cilium { "" } else { "; private keys stay in their cluster" };
+    progress.success(format_args!("{near} and {far} signed certificates for each other{keys}"))?;
 
     if !is_connected {
         wait_until_old_reports_are_gone(near, far, Deadline::now() + timeout).await?;
@@ -350,8 +398,11 @@ async fn change_both(
     let (a, b) = (near.description.clone(), far.description.clone());
     let revision_near = near.add_peer(&b, change(for_near)).await?.revision;
     let revision_far = far.add_peer(&a, change(for_far)).await?.revision;
+    let at = |revision| if revision == 0 { String::new() } else { format!(" (revision {revision})") };
     progress.success(format_args!(
-        "{near} has the peer {far} (revision {revision_near}), {far} has the peer {near} (revision {revision_far})"
+        "{near} has the peer {far}{}, {far} has the peer {near}{}",
+        at(revision_near),
+        at(revision_far)
     ))?;
 
     progress.step("Verify")?;
@@ -394,9 +445,20 @@ async fn wait_until_old_reports_are_gone(near: &Side, far: &Side, deadline: Dead
 }
 
 async fn wait_until_verified(near: &Side, far: &Side, deadline: Deadline) -> anyhow::Result<verify::Proof> {
-    let verified = wait_for([near, far], deadline, verify::verify).await;
+    let verified = match (near.is_cilium(), far.is_cilium()) {
+        (true, _) => wait_for([far, near], deadline, verify::verify_from_first).await,
+        (_, true) => wait_for([near, far], deadline, verify::verify_from_first).await,
+        _ => wait_for([near, far], deadline, verify::verify).await,
+    };
     verified.map_err(|missing| {
-        anyhow!("timed out connecting {near} and {far}: {}", verify::with_advice(&missing))
+        let advice = if near.is_cilium() || far.is_cilium() {
+            // As its kvstoremesh 1.20.5 logs.
+            "; Cilium replies only when it has read the store: see `cilium clustermesh status`. It takes a peer back three \
+             minutes after its removal at the earliest"
+        } else {
+            ""
+        };
+        anyhow!("timed out connecting {near} and {far}: {}{advice}", verify::with_advice(&missing))
     })
 }
 
@@ -430,7 +492,7 @@ async fn undo(near: &mut Side, far: &mut Side) {
             Ok(false) => {
                 eprintln!("cluster {side} keeps its peer {shown}, which another user connected meanwhile");
             }
-            Err(error) if side.confirming => eprintln!(
+            Err(error) if side.confirming || side.is_cilium() => eprintln!(
                 "cluster {side} does not respond and may keep its peer {shown}: run `clusterctl disconnect` for both \
                  clusters when it responds again ({error:#})"
             ),
@@ -446,6 +508,26 @@ async fn undo(near: &mut Side, far: &mut Side) {
 impl Side {
     async fn open(context: ClusterContext) -> anyhow::Result<Self> {
         Self::describe(Api::Admin(Cluster::open(context).await?.into())).await
+    }
+
+    /// Like [`Side::open`], but the cluster may run Cilium.
+    async fn open_any(context: ClusterContext, options: &CiliumOptions) -> anyhow::Result<Self> {
+        Self::describe(match Cluster::open(context.clone()).await {
+            Ok(cluster) => Api::Admin(cluster.into()),
+            Err(error) => Api::Cilium(Cilium::find(context, options, error).await?.into()),
+        })
+        .await
+    }
+
+    fn is_cilium(&self) -> bool {
+        self.api.cilium().is_some()
+    }
+
+    /// How long the cluster may need to follow a new peer.
+    fn timeout(&self) -> Duration {
+        self.api
+            .cilium()
+            .map_or(TIMEOUT, |cilium| if cilium.writes_values() { MAX_TIMEOUT } else { CILIUM_TIMEOUT })
     }
 
     async fn describe(api: Api) -> anyhow::Result<Self> {
@@ -474,6 +556,7 @@ impl Side {
         let request = SignCertificateRequest {
             peer: self.description.name.clone(),
             certificate_request: certificate_request.certificate_request,
+            is_lasting: self.is_cilium(),
         };
         let signed = signer.api.sign_certificate(request).await;
         Ok(signed.map_err(|status| signer.api.error(&status))?.certificate)

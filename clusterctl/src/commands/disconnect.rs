@@ -9,6 +9,7 @@ use tonic::Code;
 
 use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
+use crate::commands::connect::{Cilium, CiliumOptions};
 use crate::terminal::completion::clusters;
 use crate::{PARTIAL, REFUSED, runtime};
 
@@ -59,8 +60,8 @@ impl Disconnect {
                 tokio::join!(with_name(open(near), &self.near), with_name(open(far), &self.far));
             let (near_is_up, far_is_up) = (near.0.is_ok(), far.0.is_ok());
             let needs = [
-                needs_peer(near.0.as_ref().ok(), &far.1).await,
-                needs_peer(far.0.as_ref().ok(), &near.1).await,
+                needs_peer(near.0.as_ref().ok().and_then(Member::landbridge), &far.1).await,
+                needs_peer(far.0.as_ref().ok().and_then(Member::landbridge), &near.1).await,
             ];
             // With --force, a cluster that cannot answer is no reason to stop.
             let needs =
@@ -94,22 +95,41 @@ impl Disconnect {
     }
 }
 
-async fn open(context: anyhow::Result<ClusterContext>) -> anyhow::Result<Cluster> {
-    Cluster::open(context?).await
+enum Member {
+    Landbridge(Box<Cluster>),
+    Cilium(Box<Cilium>),
+}
+
+impl Member {
+    const fn landbridge(&self) -> Option<&Cluster> {
+        if let Self::Landbridge(cluster) = self { Some(cluster) } else { None }
+    }
+}
+
+async fn open(context: anyhow::Result<ClusterContext>) -> anyhow::Result<Member> {
+    let context = context?;
+    match Cluster::open(context.clone()).await {
+        Ok(cluster) => Ok(Member::Landbridge(cluster.into())),
+        Err(error) => Cilium::find(context, &CiliumOptions::default(), error).await.map(|cilium| Member::Cilium(cilium.into())),
+    }
 }
 
 /// Returns the cluster and its own name. The name of a cluster that is down is `fallback`.
 async fn with_name(
-    opening: impl Future<Output = anyhow::Result<Cluster>>,
+    opening: impl Future<Output = anyhow::Result<Member>>,
     fallback: &str,
-) -> (anyhow::Result<Cluster>, String) {
+) -> (anyhow::Result<Member>, String) {
     let mut cluster = match opening.await {
-        Ok(cluster) => cluster,
+        Ok(Member::Landbridge(cluster)) => cluster,
+        Ok(Member::Cilium(cilium)) => {
+            let name = cilium.name().to_owned();
+            return (Ok(Member::Cilium(cilium)), name);
+        }
         Err(error) => return (Err(error), fallback.to_owned()),
     };
     let description = cluster.api.describe_cluster(DescribeClusterRequest {}).await;
     match description {
-        Ok(description) => (Ok(cluster), description.into_inner().name),
+        Ok(description) => (Ok(Member::Landbridge(cluster)), description.into_inner().name),
         Err(status) => (Err(cluster.error(&status)), fallback.to_owned()),
     }
 }
@@ -135,12 +155,26 @@ pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow:
     Ok(!services.is_empty())
 }
 
+async fn remove_from_cilium(cilium: &Cilium, peer: &str) -> anyhow::Result<bool> {
+    let (removed, name, peer) = (cilium.remove_peer(peer).await, escaped(cilium.name()), escaped(peer));
+    match &removed {
+        Ok(true) => print_line(format_args!(
+            "{} cluster {name} removed its peer {peer}; if the values of Cilium's chart have it, remove it there, too",
+            Mark::Good
+        ))?,
+        Ok(false) => print_line(format_args!("{} cluster {name} had no peer {peer}", Mark::Good))?,
+        Err(error) => eprintln!("{} cluster {name}: {error:#}", Mark::Bad),
+    }
+    Ok(removed.is_ok())
+}
+
 /// Removes `peer` from a cluster. Returns false and prints the reason if that failed.
 ///
 /// If the peer is down, its name comes from the command line and may be wrong.
-async fn remove_peer(cluster: anyhow::Result<Cluster>, peer: &str, peer_is_up: bool) -> anyhow::Result<bool> {
+async fn remove_peer(cluster: anyhow::Result<Member>, peer: &str, peer_is_up: bool) -> anyhow::Result<bool> {
     let mut cluster = match cluster {
-        Ok(cluster) => cluster,
+        Ok(Member::Landbridge(cluster)) => cluster,
+        Ok(Member::Cilium(cilium)) => return remove_from_cilium(&cilium, peer).await,
         Err(error) => {
             eprintln!("{} {error:#}", Mark::Bad);
             return Ok(false);

@@ -144,7 +144,8 @@ impl Cluster {
         let request = RequestCertificateRequest { peer: peer.name.to_owned() };
         let certificate_request =
             self.admin.request_certificate(request).await.unwrap().into_inner().certificate_request;
-        let request = SignCertificateRequest { peer: self.name.to_owned(), certificate_request };
+        let request =
+            SignCertificateRequest { is_lasting: false, peer: self.name.to_owned(), certificate_request };
         peer.admin.sign_certificate(request).await.unwrap().into_inner().certificate
     }
 

@@ -74,12 +74,16 @@ async fn an_invited_cluster_connects_once() {
     let certificate_request =
         lyon.admin.request_certificate(request).await.unwrap().into_inner().certificate_request;
     // Whatever the guest claims, the certificate is for its own name.
-    let request = guest.with(SignCertificateRequest { peer: "rome".to_owned(), certificate_request });
+    let request = guest.with(SignCertificateRequest {
+        is_lasting: false,
+        peer: "rome".to_owned(),
+        certificate_request,
+    });
     let for_lyon = guest.join.sign_certificate(request).await.unwrap().into_inner().certificate;
     let request = guest.with(RequestCertificateRequest { peer: "lyon".to_owned() });
     let certificate_request =
         guest.join.request_certificate(request).await.unwrap().into_inner().certificate_request;
-    let request = SignCertificateRequest { peer: "paris".to_owned(), certificate_request };
+    let request = SignCertificateRequest { is_lasting: false, peer: "paris".to_owned(), certificate_request };
     let for_paris = lyon.admin.sign_certificate(request).await.unwrap().into_inner().certificate;
 
     let add = |peer, certificate| AddPeerRequest {
@@ -191,7 +195,11 @@ async fn an_invite_allows_few_attempts() {
     let mut guest = Guest::new(&lyon, &token, "lyon").await;
     for attempt in 0..=16 {
         let certificate_request = KeyRequest::new().unwrap().request;
-        let request = guest.with(SignCertificateRequest { peer: "lyon".to_owned(), certificate_request });
+        let request = guest.with(SignCertificateRequest {
+            is_lasting: false,
+            peer: "lyon".to_owned(),
+            certificate_request,
+        });
         let refusal = guest.join.sign_certificate(request).await.err().map(|status| status.code());
         assert_eq!(refusal, (attempt == 16).then_some(Code::ResourceExhausted));
         let request = guest.with(RemovePeerRequest { peer: "lyon".to_owned() });

@@ -106,10 +106,18 @@ async fn invalid_requests_are_refused_with_the_reason() {
         let status = paris.admin.request_certificate(request).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
         assert!(status.message().contains(expected), "{status:?}");
-        let request = SignCertificateRequest { peer: peer.to_owned(), certificate_request: "x".to_owned() };
+        let request = SignCertificateRequest {
+            is_lasting: false,
+            peer: peer.to_owned(),
+            certificate_request: "x".to_owned(),
+        };
         assert!(paris.admin.sign_certificate(request).await.unwrap_err().message().contains(expected));
     }
-    let request = SignCertificateRequest { peer: "lyon".to_owned(), certificate_request: "x".to_owned() };
+    let request = SignCertificateRequest {
+        is_lasting: false,
+        peer: "lyon".to_owned(),
+        certificate_request: "x".to_owned(),
+    };
     let status = paris.admin.sign_certificate(request).await.unwrap_err();
     assert!(status.message().contains("PKCS #10"), "{status:?}");
     assert_eq!(paris.keys("landbridge/config/readers/").await, Vec::<String>::new());

@@ -196,6 +196,7 @@ async fn another_replica_takes_over_and_a_lost_disk_is_replaced() {
     let request = RequestCertificateRequest { peer: "lyon".to_owned() };
     let requested = paris.admin(1).await.request_certificate(request).await.unwrap().into_inner();
     let request = SignCertificateRequest {
+        is_lasting: false,
         peer: "paris".to_owned(),
         certificate_request: requested.certificate_request,
     };
@@ -261,7 +262,7 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
     let pki = Pki::load(&lyon.args.data_dir.join("pki"), &lyon_name, SystemTime::now()).unwrap();
     let signed = SystemTime::now() - Duration::from_hours(80 * 24);
     let old = pki.sign_request(&paris_name, &certificate_request, signed).unwrap();
-    let request = SignCertificateRequest { peer: "paris".to_owned(), certificate_request };
+    let request = SignCertificateRequest { is_lasting: false, peer: "paris".to_owned(), certificate_request };
     lyon.admin.sign_certificate(request).await.unwrap();
     let add = |certificate, peer| AddPeerRequest {
         encrypt: false,
@@ -281,6 +282,7 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
     let request = RequestCertificateRequest { peer: "paris".to_owned() };
     let requested = lyon.admin.request_certificate(request).await.unwrap().into_inner();
     let request = SignCertificateRequest {
+        is_lasting: false,
         peer: "lyon".to_owned(),
         certificate_request: requested.certificate_request,
     };

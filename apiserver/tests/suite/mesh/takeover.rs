@@ -48,7 +48,7 @@ async fn only_the_publisher_writes() {
     let files = KeyFiles::open(dir.path().join("peers")).unwrap();
     let keys = SharedKeys { files, store: store_client.clone(), pki: Arc::new(pki) };
     let certificate_request = keys.request(&name).await.unwrap();
-    let request = SignCertificateRequest { peer: "nice".to_owned(), certificate_request };
+    let request = SignCertificateRequest { is_lasting: false, peer: "nice".to_owned(), certificate_request };
     let certificate = lyon.admin.sign_certificate(request).await.unwrap().into_inner().certificate;
     let ca = Certificate::from_pem(&description.ca_certificate).unwrap();
     keys.install(&name, "remote-nice", &certificate, &ca, now).await.unwrap();

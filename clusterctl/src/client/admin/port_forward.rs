@@ -5,7 +5,6 @@ use std::sync::Arc;
 use anyhow::{Context as _, anyhow, ensure};
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, ServiceAccount};
-use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Client, ResourceExt as _};
 use landbridge_api::certificates::{AUDIENCE, CA_CONFIG_MAP};
@@ -18,7 +17,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio_rustls::TlsConnector;
 
 use super::Connection;
-use crate::client::kubernetes::api_error;
+use crate::client::kubernetes::{NotInstalled, api_error, namespace_of};
 
 /// The `ClusterRoleBinding` of the apiserver in the chart.
 const BINDING: &str = "landbridge-apiserver";
@@ -35,12 +34,7 @@ pub(crate) struct ApiserverPod {
 
 impl ApiserverPod {
     pub(super) async fn find(client: Client) -> anyhow::Result<Self> {
-        // Only an administrator of the cluster can write the binding. In other namespaces, any user can give a pod the label.
-        let binding =
-            Api::<ClusterRoleBinding>::all(client.clone()).get_opt(BINDING).await.map_err(api_error)?;
-        let namespace = binding.and_then(|binding| binding.subjects?.into_iter().next()?.namespace);
-        let namespace =
-            namespace.context("Landbridge is not installed there: use `clusterctl install --wait`")?;
+        let namespace = namespace_of(&client, BINDING).await?.ok_or(NotInstalled)?;
         let running = ListParams::default()
             .labels("app.kubernetes.io/name=landbridge-apiserver")
             .fields("status.phase=Running");

@@ -1,4 +1,6 @@
-//! The calls that connect a cluster: with the rights of an administrator, or with an invite.
+//! The calls that connect a cluster: with the rights of an administrator, with an invite, or for Cilium.
+
+use std::rc::Rc;
 
 use anyhow::{Context as _, anyhow};
 use landbridge_api::admin::{
@@ -13,12 +15,14 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
+use super::cilium::Cilium;
 use crate::client::admin::Cluster;
 
 #[derive(Clone)]
 pub(super) enum Api {
     Admin(Box<Cluster>),
     Invited(Box<Invited>),
+    Cilium(Rc<Cilium>),
 }
 
 /// Calls the cluster that has created an invite, through the apiserver of the invited one.
@@ -47,14 +51,18 @@ impl Invited {
     }
 }
 
-/// Defines a method for each call, with its name for administrators and for invited clusters.
+/// Defines a method for each call, with its name for administrators and for invited clusters, and what stands for it in Cilium.
 macro_rules! calls {
-    ($($name:ident | $invited:ident: $request:ty => $response:ty,)*) => {
+    ($($name:ident | $invited:ident: $request:ty => $response:ty = $for_cilium:expr,)*) => {
         impl Api {
             $(pub(super) async fn $name(&self, request: $request) -> Result<$response, Status> {
                 let response = match self {
                     Self::Admin(cluster) => cluster.api.clone().$name(request).await,
                     Self::Invited(api) => api.join.clone().$invited(api.request(request)).await,
+                    Self::Cilium(cilium) => {
+                        let response: anyhow::Result<$response> = ($for_cilium)(&**cilium, request).await;
+                        return response.map_err(|error| Status::failed_precondition(format!("{error:#}")));
+                    }
                 };
                 response.map(Response::into_inner)
             })*
@@ -63,17 +71,29 @@ macro_rules! calls {
 }
 
 calls! {
-    describe_cluster | describe: DescribeClusterRequest => DescribeClusterResponse,
-    get_status | get_status: GetStatusRequest => GetStatusResponse,
-    request_certificate | request_certificate: RequestCertificateRequest => RequestCertificateResponse,
-    sign_certificate | sign_certificate: SignCertificateRequest => SignCertificateResponse,
-    add_peer | add_peer: AddPeerRequest => AddPeerResponse,
-    confirm_peer | confirm_peer: ConfirmPeerRequest => ConfirmPeerResponse,
-    remove_peer | remove_peer: RemovePeerRequest => RemovePeerResponse,
+    describe_cluster | describe: DescribeClusterRequest => DescribeClusterResponse = async |cilium: &Cilium, _| cilium.describe(),
+    get_status | get_status: GetStatusRequest => GetStatusResponse = async |cilium: &Cilium, _| Ok(cilium.status()),
+    request_certificate | request_certificate: RequestCertificateRequest => RequestCertificateResponse =
+        async |cilium: &Cilium, request: RequestCertificateRequest| {
+            Ok(RequestCertificateResponse { certificate_request: cilium.request_certificate(&request.peer).await? })
+        },
+    sign_certificate | sign_certificate: SignCertificateRequest => SignCertificateResponse =
+        async |cilium: &Cilium, request: SignCertificateRequest| {
+            Ok(SignCertificateResponse { certificate: cilium.sign_certificate(&request.peer, &request.certificate_request)? })
+        },
+    add_peer | add_peer: AddPeerRequest => AddPeerResponse =
+        async |cilium: &Cilium, request| cilium.add_peer(&request).await.map(|()| AddPeerResponse::default()),
+    confirm_peer | confirm_peer: ConfirmPeerRequest => ConfirmPeerResponse = async |_, _| Ok(ConfirmPeerResponse {}),
+    remove_peer | remove_peer: RemovePeerRequest => RemovePeerResponse =
+        async |cilium: &Cilium, request: RemovePeerRequest| Ok(RemovePeerResponse { removed: cilium.remove_peer(&request.peer).await? }),
 }
 
 impl Api {
-    /// `None` with an invite.
+    pub(super) fn cilium(&self) -> Option<&Cilium> {
+        if let Self::Cilium(cilium) = self { Some(cilium) } else { None }
+    }
+
+    /// `None` with an invite, and for Cilium.
     pub(super) const fn cluster(&self) -> Option<&Cluster> {
         if let Self::Admin(cluster) = self { Some(cluster) } else { None }
     }
@@ -90,6 +110,9 @@ impl Api {
     pub(super) fn error(&self, status: &Status) -> anyhow::Error {
         match self {
             Self::Admin(cluster) => cluster.error(status),
+            Self::Cilium(cilium) => {
+                anyhow!("cluster {}: {}", escaped_lines(cilium.name()), escaped_lines(status.message()))
+            }
             Self::Invited(_) if status.code() == Code::Unimplemented => {
                 anyhow!("one of the apiservers does not know invites yet; upgrade both")
             }

@@ -87,6 +87,21 @@ pub(super) fn check_flows(
     Ok(())
 }
 
+/// Checks the wishes for a pair of which one cluster runs Cilium, or both.
+pub(super) fn check_cilium(
+    are_both: bool,
+    encryption: Option<Encryption>,
+    share_flows: Option<bool>,
+) -> anyhow::Result<()> {
+    ensure!(!are_both, "both clusters run Cilium: use `cilium clustermesh connect`");
+    ensure!(
+        encryption != Some(Encryption::On),
+        "traffic with Cilium cannot be encrypted: use --encryption off in a private network"
+    );
+    ensure!(share_flows != Some(true), "flows cannot be shared with Cilium: leave out --share-flows");
+    Ok(())
+}
+
 /// Checks that the new peers of each cluster fit together. The cluster itself would notice a conflict only after the first one.
 pub(super) fn check_neighbours<'a>(
     pairs: impl Iterator<Item = [&'a DescribeClusterResponse; 2]>,

@@ -35,6 +35,18 @@ pub(super) struct Proof {
 /// # Errors
 /// A phrase for each thing that is missing.
 pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<String>> {
+    verify_views(clusters, &views(clusters))
+}
+
+/// Like [`verify`], if only the first cluster measures. A reply shows that the other node has the records, too.
+pub(super) fn verify_from_first(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<String>> {
+    if reporting(clusters[1]).next().is_none() {
+        return Err(vec![format!("no node of cluster {} is ready", clusters[1].cluster)]);
+    }
+    verify_views(clusters, &views(clusters)[..1])
+}
+
+fn verify_views(clusters: [&GetStatusResponse; 2], views: &[View<'_>]) -> Result<Proof, Vec<String>> {
     let mut missing = Vec::new();
     let [mode, other_mode] = modes(clusters);
     if mode != other_mode {
@@ -47,8 +59,8 @@ pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<Str
     }
     let mut round_trips = Vec::new();
     let mut records = Vec::new();
-    let mut missing_nodes = Vec::new();
-    for view in views(clusters) {
+    let missing_nodes = clusters.iter().flat_map(|status| &status.nodes).filter(|node| !node.reporting);
+    for view in views {
         match view.records() {
             Ok(found) => records.push(found),
             Err(what) => missing.push(what),
@@ -62,11 +74,9 @@ pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<Str
         if reporting(view.status).next().is_none() {
             missing.push(format!("no agent of cluster {} reports", view.status.cluster));
         }
-        let others = view.status.nodes.iter().filter(|node| !node.reporting);
-        missing_nodes.extend(others.map(|node| node.name.clone()));
     }
     // Without a session, no path works.
-    let is_synced = records.len() == clusters.len();
+    let is_synced = records.len() == views.len();
     if let Err(sessions) = sessions(clusters, mode, mode == EncryptionMode::On)
         && is_synced
     {
@@ -84,7 +94,7 @@ pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<Str
         paths: 2 * clusters.map(|status| reporting(status).count()).iter().product::<usize>(),
         round_trips: format!("round-trip time {:.2} to {:.2} ms", millis(shortest), millis(longest)),
         wireguard: devices.into_iter().collect(),
-        missing_nodes,
+        missing_nodes: missing_nodes.map(|node| node.name.clone()).collect(),
     })
 }
 

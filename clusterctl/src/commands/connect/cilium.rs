@@ -1,0 +1,235 @@
+//! A cluster that runs Cilium. It has no admin API, so this module makes the steps of `connect` with its Kubernetes objects.
+//!
+//! | step | objects |
+//! |---|---|
+//! | describe | `ConfigMap` cilium-config, Service clustermesh-apiserver, Nodes |
+//! | sign our certificate | Secret cilium-ca |
+//! | add or remove a peer | `ConfigMap` clustermesh-remote-users, Secrets cilium-kvstoremesh and cilium-clustermesh |
+
+mod installation;
+mod peer_files;
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::fs::OpenOptions;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Secret, Service};
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::{Api, Client, Resource};
+use landbridge_api::admin::{AddPeerRequest, DescribeClusterResponse, GetStatusResponse};
+use landbridge_apiserver::pki::{KeyRequest, sign_with_foreign_ca};
+use landbridge_kvstore_schema::IpPrefix;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+
+use self::installation::Installation;
+use self::peer_files::{AGENTS, Access, KVSTOREMESH, USERS, USERS_FILE};
+use crate::client::contexts::{self, ClusterContext};
+use crate::client::kubernetes::{self, NotInstalled, api_error, namespace_of};
+
+/// The flags for a cluster that runs Cilium.
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "With a cluster that runs Cilium")]
+pub(crate) struct CiliumOptions {
+    /// Its pod CIDRs [default: those in its settings]
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    cilium_pod_cidr: Vec<IpPrefix>,
+    /// Do not change it, but write values for its Helm chart to this new file, and wait until you have applied them
+    #[arg(long, value_name = "FILE")]
+    cilium_values: Option<PathBuf>,
+}
+
+pub(crate) struct Cilium {
+    client: Client,
+    namespace: String,
+    installation: Installation,
+    options: CiliumOptions,
+    /// The keys for the stores of new peers. The lock also orders the changes of the list of users.
+    keys: Mutex<BTreeMap<String, String>>,
+}
+
+impl Cilium {
+    /// Looks for Cilium in a cluster whose admin API has failed with `error`.
+    ///
+    /// # Errors
+    /// `error`, unless the cluster has Cilium and not Landbridge.
+    pub(crate) async fn find(
+        context: ClusterContext,
+        options: &CiliumOptions,
+        error: anyhow::Error,
+    ) -> anyhow::Result<Self> {
+        let (contexts::Access::Kubernetes { kubeconfig, context }, true) =
+            (context.access, error.is::<NotInstalled>())
+        else {
+            return Err(error);
+        };
+        let client = kubernetes::client(*kubeconfig, &context).await?;
+        let Some(namespace) = namespace_of(&client, "cilium").await? else { return Err(error) };
+        let installation = read(&client, &namespace)
+            .await
+            .with_context(|| format!("cannot read Cilium in cluster {context}"))?;
+        Ok(Self { client, namespace, installation, options: options.clone(), keys: Mutex::default() })
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.installation.name()
+    }
+
+    pub(super) fn describe(&self) -> anyhow::Result<DescribeClusterResponse> {
+        self.installation.describe(&self.options.cilium_pod_cidr)
+    }
+
+    /// Has only the nodes. Those that are ready count as reporting.
+    pub(super) fn status(&self) -> GetStatusResponse {
+        self.installation.status()
+    }
+
+    /// Whether the user applies the changes.
+    pub(super) const fn writes_values(&self) -> bool {
+        self.options.cilium_values.is_some()
+    }
+
+    /// Says what [`Cilium::add_peer`] would change.
+    pub(super) fn changes(&self, peer: &str) -> Vec<String> {
+        if let Some(file) = &self.options.cilium_values {
+            return vec![format!("nothing changes; the values for its chart go to {}", file.display())];
+        }
+        let namespace = &self.namespace;
+        let mut changes =
+            vec![format!("ConfigMap {namespace}/{USERS} gets the user remote-{peer}, who can only read")];
+        let secrets = self.installation.has_kvstoremesh.then_some(KVSTOREMESH).into_iter().chain([AGENTS]);
+        changes.extend(secrets.map(|secret| format!("Secret {namespace}/{secret} gets the cluster {peer}")));
+        changes.push("an upgrade of its chart may undo that; --cilium-values avoids it".to_owned());
+        changes
+    }
+
+    pub(super) async fn request_certificate(&self, peer: &str) -> anyhow::Result<String> {
+        let KeyRequest { key, request } = KeyRequest::new()?;
+        self.keys.lock().await.insert(peer.to_owned(), key);
+        Ok(request)
+    }
+
+    pub(super) fn sign_certificate(&self, peer: &str, request: &str) -> anyhow::Result<String> {
+        let signed = sign_with_foreign_ca(
+            self.installation.ca()?,
+            &peer_files::user(peer),
+            request,
+            SystemTime::now(),
+        );
+        signed.context("cannot sign with the Secret cilium-ca")
+    }
+
+    /// A dry run also checks the permissions.
+    pub(super) async fn add_peer(&self, request: &AddPeerRequest) -> anyhow::Result<()> {
+        let peer = request.peer.as_ref().context("the request has no peer")?;
+        self.installation.check_peer(peer)?;
+        let mut keys = self.keys.lock().await;
+        let key = if request.dry_run {
+            String::new()
+        } else {
+            keys.remove(&peer.name).context("the peer has no key")?
+        };
+        let access = Access::new(peer, &request.certificate, &key)?;
+        let Some(path) = &self.options.cilium_values else {
+            return self.change(&peer.name, Some(&access), request.dry_run).await;
+        };
+        if !request.dry_run {
+            let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+            let written = file.and_then(|mut file| writeln!(file, "{:#}", access.values()));
+            written.with_context(|| format!("cannot create {}", path.display()))?;
+            landbridge_output::eprintln!(
+                "{0} has a private key. Now upgrade Cilium's chart in cluster {1} with `--reuse-values --values {0}`",
+                path.display(),
+                self.name()
+            );
+        } else if path.exists() {
+            bail!("{} exists: remove it, or choose another file", path.display());
+        }
+        Ok(())
+    }
+
+    /// Returns whether the cluster had the peer when the command began.
+    pub(crate) async fn remove_peer(&self, peer: &str) -> anyhow::Result<bool> {
+        let _lock = self.keys.lock().await;
+        if !self.writes_values() {
+            self.change(peer, None, false).await?;
+        }
+        Ok(self.installation.peers().any(|known| known == peer))
+    }
+
+    /// Adds a peer, or removes it without `access`.
+    async fn change(&self, peer: &str, access: Option<&Access<'_>>, dry_run: bool) -> anyhow::Result<()> {
+        let users = get::<ConfigMap>(&self.client, &self.namespace, USERS).await?;
+        if let Some(users) = users {
+            let text = users.data.unwrap_or_default().remove(USERS_FILE).unwrap_or_default();
+            let text = peer_files::with_user(&text, peer, access.is_some())?;
+            let patch = json!({"metadata": {"resourceVersion": users.metadata.resource_version}, "data": {USERS_FILE: text}});
+            self.patch::<ConfigMap>(USERS, &patch, dry_run).await?;
+        }
+        for (secret, data) in
+            peer_files::secrets(peer, access, self.installation.has_kvstoremesh, &self.namespace)
+        {
+            self.patch::<Secret>(secret, &json!({"data": data}), dry_run).await?;
+        }
+        Ok(())
+    }
+
+    async fn patch<K: Namespaced>(&self, name: &str, patch: &Value, dry_run: bool) -> anyhow::Result<()> {
+        let (api, params) = (
+            Api::<K>::namespaced(self.client.clone(), &self.namespace),
+            PatchParams { dry_run, ..PatchParams::default() },
+        );
+        let patched = api.patch(name, &params, &Patch::Merge(patch)).await;
+        patched.map(drop).map_err(api_error).with_context(|| format!("cannot change {} {name}", K::kind(&())))
+    }
+}
+
+trait Namespaced:
+    Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned
+{
+}
+
+impl<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned>
+    Namespaced for K
+{
+}
+
+async fn get<K: Namespaced>(client: &Client, namespace: &str, name: &str) -> anyhow::Result<Option<K>> {
+    Api::namespaced(client.clone(), namespace).get_opt(name).await.map_err(api_error)
+}
+
+async fn read(client: &Client, namespace: &str) -> anyhow::Result<Installation> {
+    let config_map = async |namespace, name| {
+        anyhow::Ok(
+            get::<ConfigMap>(client, namespace, name).await?.map(|found| found.data.unwrap_or_default()),
+        )
+    };
+    let secret = async |name| {
+        let data = get::<Secret>(client, namespace, name).await?.map(|found| found.data.unwrap_or_default());
+        let texts = data.map(|data| {
+            data.into_iter().map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()))
+        });
+        anyhow::Ok(texts.map(BTreeMap::from_iter))
+    };
+    Ok(Installation {
+        config: config_map(namespace, "cilium-config")
+            .await?
+            .context("there is no ConfigMap cilium-config")?,
+        // Only a guess depends on it.
+        kubeadm: config_map("kube-system", "kubeadm-config").await.ok().flatten().unwrap_or_default(),
+        ca: secret("cilium-ca").await?.unwrap_or_default(),
+        peer_files: secret(AGENTS).await?.map(|files| files.into_keys().collect()),
+        has_kvstoremesh: secret(KVSTOREMESH).await?.is_some(),
+        has_users: config_map(namespace, USERS).await?.is_some(),
+        service: get::<Service>(client, namespace, "clustermesh-apiserver").await?,
+        nodes: Api::<Node>::all(client.clone()).list(&ListParams::default()).await.map_err(api_error)?.items,
+    })
+}

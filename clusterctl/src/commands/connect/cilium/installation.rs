@@ -1,0 +1,301 @@
+//! Describes a Cilium cluster from its objects, and finds the settings that Landbridge cannot work with. Pure.
+//!
+//! Names and defaults are those of the Helm chart of Cilium 1.20.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context as _, ensure};
+use k8s_openapi::api::core::v1::{Node, Service};
+use kube::ResourceExt as _;
+use landbridge_api::admin::{DescribeClusterResponse, GetStatusResponse, NodeStatus};
+use landbridge_apiserver::pki::Certificate;
+use landbridge_kvstore_schema::{ClusterName, IpPrefix};
+use serde_json::Value;
+
+const VXLAN_PORT: u32 = 8472;
+/// Maximum number of URLs with a node port.
+const MAX_NODE_URLS: usize = 5;
+/// Settings with a value that Landbridge cannot work with, and the way out in terms of the chart.
+const UNSUPPORTED: [(&str, &str, &str); 6] = [
+    ("cluster-id", "0", "it has no cluster ID: set cluster.id"),
+    ("cluster-name", "default", "it has no name: set cluster.name"),
+    ("enable-wireguard", "true", "it encrypts with WireGuard in its own way: set encryption.enabled=false"),
+    ("enable-ipsec", "true", "it encrypts with IPsec: set encryption.enabled=false"),
+    (
+        "identity-allocation-mode",
+        "kvstore",
+        "it keeps identities in its own etcd: set identityAllocationMode=crd",
+    ),
+    (
+        "clustermesh-service-v2",
+        "only-endpointslice",
+        "it publishes no service records: remove clustermesh-service-v2",
+    ),
+];
+
+/// The objects of a Cilium cluster.
+#[derive(Default)]
+pub(super) struct Installation {
+    /// Content of cilium-config.
+    pub(super) config: BTreeMap<String, String>,
+    /// Content of kubeadm-config.
+    pub(super) kubeadm: BTreeMap<String, String>,
+    /// Content of cilium-ca.
+    pub(super) ca: BTreeMap<String, String>,
+    /// The keys of cilium-clustermesh, if that exists.
+    pub(super) peer_files: Option<Vec<String>>,
+    pub(super) has_kvstoremesh: bool,
+    /// Whether each peer has a user of its own.
+    pub(super) has_users: bool,
+    pub(super) service: Option<Service>,
+    pub(super) nodes: Vec<Node>,
+}
+
+impl Installation {
+    pub(super) fn name(&self) -> &str {
+        self.setting("cluster-name").unwrap_or("default")
+    }
+
+    pub(super) fn peers(&self) -> impl Iterator<Item = &str> {
+        // The others are certificates.
+        self.peer_files.iter().flatten().map(String::as_str).filter(|name| ClusterName::new(name).is_ok())
+    }
+
+    /// Returns the certificate of the CA, and its key.
+    pub(super) fn ca(&self) -> anyhow::Result<(&str, &str)> {
+        let found = self.ca.get("ca.crt").zip(self.ca.get("ca.key"));
+        let (certificate, key) =
+            found.context("the Secret cilium-ca lacks ca.crt or ca.key: put the CA of its store there")?;
+        Ok((certificate, key))
+    }
+
+    /// `pod_cidrs` replace those in the settings, unless they are empty.
+    ///
+    /// # Errors
+    /// All reasons why the cluster cannot be a peer.
+    pub(super) fn describe(&self, pod_cidrs: &[IpPrefix]) -> anyhow::Result<DescribeClusterResponse> {
+        let (store_endpoints, pod_cidrs) =
+            (self.store_urls(), if pod_cidrs.is_empty() { self.pod_cidrs() } else { pod_cidrs.to_vec() });
+        let has_tunnels = self.setting("routing-mode") != Some("native");
+        let settings =
+            UNSUPPORTED.iter().map(|(key, value, reason)| (self.setting(key) == Some(value), *reason));
+        let others = [
+            (
+                has_tunnels && self.setting("tunnel-protocol") == Some("geneve"),
+                "its tunnels use Geneve: set tunnelProtocol=vxlan",
+            ),
+            (self.service.is_none(), "it publishes no records: set clustermesh.useAPIServer=true"),
+            (
+                self.service.is_some() && store_endpoints.is_empty(),
+                "its Service clustermesh-apiserver has neither a load balancer nor a node port: set clustermesh.apiserver.service.type",
+            ),
+            (self.peer_files.is_none(), "it reads no peers: set clustermesh.config.enabled=true"),
+            (
+                self.peer_files.is_some() && self.service.is_some() && !self.has_users,
+                "all its peers share one user: set clustermesh.apiserver.tls.authMode=migration",
+            ),
+            (pod_cidrs.is_empty(), "its settings have no pod CIDR: use --cilium-pod-cidr"),
+        ];
+        let reasons: Vec<_> =
+            settings.chain(others).filter_map(|(applies, reason)| applies.then_some(reason)).collect();
+        ensure!(reasons.is_empty(), "Cilium's settings allow no connection:\n  - {}", reasons.join("\n  - "));
+        let ca = Certificate::from_pem(self.ca()?.0).context("cannot read the Secret cilium-ca")?;
+        let tunnel_port =
+            Some(self.number("tunnel-port", 0)?).filter(|port| *port != 0).unwrap_or(VXLAN_PORT);
+        Ok(DescribeClusterResponse {
+            name: self.name().to_owned(),
+            id: self.number("cluster-id", 0)?,
+            max_clusters: self.number("max-connected-clusters", 255)?,
+            store_endpoints,
+            ca_certificate: ca.pem().to_owned(),
+            ca_fingerprint: ca.fingerprint(),
+            pod_cidrs: pod_cidrs.iter().map(ToString::to_string).collect(),
+            node_addresses: self.nodes.iter().flat_map(internal_addresses).map(|ip| ip.to_string()).collect(),
+            peers: self.peers().map(str::to_owned).collect(),
+            nodes: self.nodes.iter().map(Node::name_any).collect(),
+            tunnel_port: if has_tunnels { tunnel_port } else { 0 },
+            ..DescribeClusterResponse::default()
+        })
+    }
+
+    /// Checks that a peer routes in the same way.
+    pub(super) fn check_peer(&self, peer: &DescribeClusterResponse) -> anyhow::Result<()> {
+        let (mode, of_peer) = (
+            self.setting("routing-mode").unwrap_or("tunnel"),
+            if peer.tunnel_port == 0 { "native" } else { "tunnel" },
+        );
+        ensure!(
+            mode == of_peer,
+            "it has routingMode={mode}, but the agents of cluster {} do not: use the same in both",
+            peer.name
+        );
+        Ok(())
+    }
+
+    pub(super) fn status(&self) -> GetStatusResponse {
+        let node = |node: &Node| NodeStatus {
+            name: node.name_any(),
+            reporting: is_ready(node),
+            ..NodeStatus::default()
+        };
+        GetStatusResponse {
+            cluster: self.name().to_owned(),
+            nodes: self.nodes.iter().map(node).collect(),
+            ..GetStatusResponse::default()
+        }
+    }
+
+    fn setting(&self, key: &str) -> Option<&str> {
+        self.config.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())
+    }
+
+    fn number(&self, key: &str, default: u32) -> anyhow::Result<u32> {
+        let parse = |value: &str| {
+            value.parse().with_context(|| format!("{key} in cilium-config is {value:?}, not a number"))
+        };
+        self.setting(key).map_or(Ok(default), parse)
+    }
+
+    /// Cilium knows them only if it gives the nodes their CIDRs. Otherwise, kubeadm may.
+    fn pod_cidrs(&self) -> Vec<IpPrefix> {
+        let kubeadm = self
+            .kubeadm
+            .get("ClusterConfiguration")
+            .and_then(|text| serde_saphyr::from_str::<Value>(text).ok());
+        let texts = match self.setting("ipam").unwrap_or("cluster-pool") {
+            "cluster-pool" => {
+                vec![self.setting("cluster-pool-ipv4-cidr"), self.setting("cluster-pool-ipv6-cidr")]
+            }
+            "kubernetes" => {
+                vec![kubeadm.as_ref().and_then(|config| config["networking"]["podSubnet"].as_str())]
+            }
+            _ => Vec::new(),
+        };
+        let cidrs = texts
+            .into_iter()
+            .flatten()
+            .flat_map(|text| text.split([' ', ',']))
+            .filter_map(|cidr| cidr.parse().ok());
+        let is_enabled = |cidr: &IpPrefix| {
+            self.setting(if cidr.network().is_ipv4() { "enable-ipv4" } else { "enable-ipv6" })
+                != Some("false")
+        };
+        cidrs.filter(is_enabled).collect()
+    }
+
+    /// Those of the load balancer, or else of the node port.
+    fn store_urls(&self) -> Vec<String> {
+        let service = serde_json::to_value(&self.service).unwrap_or_default();
+        let url = |host: &str, port: &Value| {
+            let port = u16::try_from(port.as_u64()?).ok()?;
+            Some(host.parse().map_or_else(
+                |_| format!("https://{host}:{port}"),
+                |ip| format!("https://{}", SocketAddr::new(ip, port)),
+            ))
+        };
+        let ports = &service["spec"]["ports"][0];
+        if service["spec"]["type"] == "LoadBalancer" {
+            let balancers = service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+            return balancers
+                .filter_map(|at| url(at["ip"].as_str().or_else(|| at["hostname"].as_str())?, &ports["port"]))
+                .collect();
+        }
+        let nodes = self
+            .nodes
+            .iter()
+            .filter(|node| is_ready(node))
+            .filter_map(|node| internal_addresses(node).next());
+        nodes.filter_map(|ip| url(&ip.to_string(), &ports["nodePort"])).take(MAX_NODE_URLS).collect()
+    }
+}
+
+fn internal_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    addresses
+        .filter(|address| address.type_ == "InternalIP")
+        .filter_map(|address| address.address.parse().ok())
+}
+
+fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    fn installation(settings: &[(&str, &str)]) -> Installation {
+        let usual = [
+            ("cluster-name", "cil"),
+            ("cluster-id", "1"),
+            ("cluster-pool-ipv4-cidr", "10.1.0.0/16 10.3.0.0/16"),
+        ];
+        let node = |last: u8, ready: &str| {
+            let addresses = json!([{"type": "Hostname", "address": "c"}, {"type": "InternalIP", "address": format!("192.0.2.{last}")}]);
+            from_value(json!({"status": {"addresses": addresses, "conditions": [{"type": "Ready", "status": ready}]}})).unwrap()
+        };
+        Installation {
+            config: usual
+                .iter()
+                .chain(settings)
+                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+                .collect(),
+            peer_files: Some(vec!["b".to_owned(), "b.etcd-client.key".to_owned()]),
+            has_users: true,
+            service: from_value(
+                json!({"spec": {"type": "NodePort", "ports": [{"port": 2379, "nodePort": 32379}]}}),
+            )
+            .unwrap(),
+            nodes: vec![node(1, "Unknown"), node(2, "True")],
+            ..Installation::default()
+        }
+    }
+
+    #[test]
+    fn all_unsupported_settings_are_named_at_once() {
+        let mut found =
+            installation(&[("tunnel-protocol", "geneve"), ("enable-wireguard", "true"), ("ipam", "eni")]);
+        found.has_users = false;
+        let error = found.describe(&[]).unwrap_err().to_string();
+        let advice: Vec<_> = error.lines().skip(1).filter_map(|line| line.rsplit(' ').next()).collect();
+        let expected = [
+            "encryption.enabled=false",
+            "tunnelProtocol=vxlan",
+            "clustermesh.apiserver.tls.authMode=migration",
+            "--cilium-pod-cidr",
+        ];
+        assert_eq!(advice, expected);
+        let native = installation(&[("tunnel-protocol", "geneve"), ("routing-mode", "native")]);
+        assert!(
+            native.describe(&[]).unwrap_err().to_string().contains("cilium-ca"),
+            "without tunnels, their protocol does not matter"
+        );
+        let with_tunnels =
+            DescribeClusterResponse { tunnel_port: 8472, ..DescribeClusterResponse::default() };
+        assert!(native.check_peer(&with_tunnels).is_err() && found.check_peer(&with_tunnels).is_ok());
+    }
+
+    #[test]
+    fn addresses_come_from_the_objects_that_are_in_effect() {
+        let shown =
+            |found: &Installation| found.pod_cidrs().iter().map(ToString::to_string).collect::<Vec<_>>();
+        assert_eq!(shown(&installation(&[])), ["10.1.0.0/16", "10.3.0.0/16"]);
+        let mut found = installation(&[("ipam", "kubernetes"), ("enable-ipv6", "false")]);
+        found.kubeadm.insert(
+            "ClusterConfiguration".to_owned(),
+            "networking: {podSubnet: '10.7.0.0/16,fd07::/48'}".to_owned(),
+        );
+        assert_eq!(shown(&found), ["10.7.0.0/16"]);
+        assert_eq!(found.peers().collect::<Vec<_>>(), ["b"]);
+        assert_eq!(found.store_urls(), ["https://192.0.2.2:32379"]);
+        let status =
+            json!({"loadBalancer": {"ingress": [{"ip": "2001:db8::1"}, {"hostname": "mesh.example"}]}});
+        let spec = json!({"type": "LoadBalancer", "ports": [{"port": 2379, "nodePort": 32379}]});
+        found.service = from_value(json!({"spec": spec, "status": status})).unwrap();
+        assert_eq!(found.store_urls(), ["https://[2001:db8::1]:2379", "https://mesh.example:2379"]);
+    }
+}
