@@ -110,7 +110,9 @@ async fn open(context: anyhow::Result<ClusterContext>) -> anyhow::Result<Member>
     let context = context?;
     match Cluster::open(context.clone()).await {
         Ok(cluster) => Ok(Member::Landbridge(cluster.into())),
-        Err(error) => Cilium::find(context, &CiliumOptions::default(), error).await.map(|cilium| Member::Cilium(cilium.into())),
+        Err(error) => Cilium::find(context, &CiliumOptions::default(), error)
+            .await
+            .map(|cilium| Member::Cilium(cilium.into())),
     }
 }
 
