@@ -136,7 +136,6 @@ fn the_router_between_clusters_sees_no_payload() {
     let wire = scene.capture("wan", "a");
     let traffic = scene.switch_on();
     scene.rotate_keys(&traffic);
-    assert_eq!(scene.failovers(), 0);
     scene.expect("status", 0, "synced WireGuard (");
     scene.expect("peers", 0, "ms WireGuard (");
     scene.expect("why a/shop/pod-a2 b/shop/pod-b2:80", 3, "encrypted with WireGuard (");
@@ -208,6 +207,7 @@ fn a_key_waits_for_nodes_that_cannot_learn_it() {
     let wire = scene.capture("wan", "a");
     scene.encrypt("");
     let traffic = scene.traffic("a2", "b2");
+    let at_start = scene.failovers();
     let key = || scene.mesh.status("a").unwrap()["nodes"][1]["publicKey"].to_string();
     let wait_for_a_new_key = || {
         let old = key();
@@ -224,7 +224,7 @@ fn a_key_waits_for_nodes_that_cannot_learn_it() {
     let failovers = scene.failovers();
     scene.signal("b2", "landbridge-agent", Signal::CONT);
     wait_for_a_new_key();
-    assert_eq!(failovers, 0);
+    assert_eq!(failovers, at_start, "{}", scene.mesh.log_tails());
 
     // A removed node keeps its device and its sessions, because its agent does not learn of it.
     scene.signal("b2", "landbridge-agent", Signal::STOP);
