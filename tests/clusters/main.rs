@@ -2,13 +2,17 @@
 //! beside them.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "../suite/external_etcd/certificates.rs"]
+mod certificates;
 mod chaining;
 mod conformance;
 mod helm;
 mod migration;
+mod peer;
 mod pods;
 mod replacement;
 mod traffic;
+mod values;
 
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
@@ -60,28 +64,36 @@ fn nodes_are_replaced_without_a_command() {
 
 #[test]
 fn a_running_cluster_is_migrated() {
-    with_helm("migrate", 3, PodNetwork::Reference, |cluster| migration::all_nodes_move(cluster));
+    with_helm("migrate", 3, PodNetwork::Reference, |_, cluster| migration::all_nodes_move(cluster));
 }
 
 #[test]
 fn landbridge_runs_behind_ptp() {
     if met(&[Requirement::CniPlugins]) {
-        with_helm("chained", 2, PodNetwork::RoutedReference, |cluster| {
+        with_helm("chained", 2, PodNetwork::RoutedReference, |_, cluster| {
             chaining::policies_and_services_work(cluster);
         });
     }
 }
 
-/// Runs a test on a cluster with this number of nodes.
-fn with_helm(name: &str, nodes: u8, network: PodNetwork, test: fn(&mut Kubernetes)) {
+#[test]
+fn the_values_of_the_chart_take_effect() {
+    if met(&[Requirement::Etcd]) {
+        with_helm("values", 5, PodNetwork::None, |lab, cluster| values::take_effect(lab, cluster));
+    }
+}
+
+/// Runs a test on a cluster with this number of nodes. The lab also has the hosts for a [`peer`].
+fn with_helm(name: &str, nodes: u8, network: PodNetwork, test: fn(&Lab, &mut Kubernetes)) {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf, Requirement::Kubernetes, Requirement::Helm]) {
         return;
     }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let (landbridge, kubernetes) = (Programs::beside_this().unwrap(), KubernetesPrograms::find().unwrap());
-    let spec = LabSpec::new(LabName::unique(name).unwrap()).with_clusters(1, nodes + 1, 0);
+    let mut spec = LabSpec::new(LabName::unique(name).unwrap()).with_clusters(2, 2, 3);
+    (spec.clusters[0].nodes, spec.clusters[0].pods_per_node) = (nodes + 1, 0);
     let lab = Lab::start(spec.with_pods(PodWiring::Unwired)).unwrap();
-    test(&mut Kubernetes::start(&lab, "a", &landbridge, &kubernetes, network).unwrap());
+    test(&lab, &mut Kubernetes::start(&lab, "a", &landbridge, &kubernetes, network).unwrap());
 }
 
 fn the_manifests_of_the_guides_are_valid(cluster: &Kubernetes) {

@@ -1,14 +1,15 @@
-//! Nodes are replaced below an installation by Helm, and nobody tells Landbridge.
+//! Nodes are replaced below an installation by Helm, without a command to Landbridge.
 //!
 //! Node a2 stays, and has only the client. The others come and go.
 
 use std::time::{Duration, Instant, SystemTime};
 
 use landbridge_demo::Load;
-use landbridge_lab::{Kubernetes, WAIT_TIMEOUT, try_wait_until};
+use landbridge_lab::{Deployment, Kubernetes, Lab, WAIT_TIMEOUT, try_wait_until};
 use serde_json::{Value, json};
 
-use crate::helm::{APISERVERS, NAMESPACE, WEB, import_image, install, kubectl, logs};
+use crate::helm::{APISERVERS, NAMESPACE, WEB, clusterctl, import_image, install, kubectl, logs};
+use crate::peer;
 
 /// Kubernetes needs a minute to delete the pods of a deleted node, and another to update a volume.
 const TIMEOUT: Duration = Duration::from_mins(5);
@@ -77,7 +78,20 @@ fn add(cluster: &mut Kubernetes, node: &str) {
     cluster.start_node(node).unwrap();
 }
 
-pub(super) fn all_nodes_are_replaced(cluster: &mut Kubernetes) {
+/// Waits until the peer has the records of a new node, and reaches it.
+fn wait_for_peer(lab: &Lab, cluster: &Kubernetes, peer: &Deployment, node: &str) {
+    let (address, config) = (format!("172.30.1.{}", &node[1..]), lab.data().join("peer.yaml"));
+    std::fs::write(&config, format!("clusters: [{{name: b, admin: {:?}}}]", peer::target(peer))).unwrap();
+    let is_known = format!("bpf ipcache list b/b1 {address} --config {}", config.display());
+    try_wait_until("the peer to follow", TIMEOUT, || {
+        clusterctl(cluster, &is_known)
+            .and_then(|text| if text.contains(&format!("\n{address}")) { Ok(()) } else { Err(text) })?;
+        clusterctl(cluster, &format!("status {}", peer::target(peer)))
+    })
+    .unwrap();
+}
+
+pub(super) fn all_nodes_are_replaced(lab: &Lab, cluster: &mut Kubernetes) {
     import_image(cluster);
     for spare in ["a6", "a7", "a8"] {
         remove(cluster, spare);
@@ -101,6 +115,7 @@ pub(super) fn all_nodes_are_replaced(cluster: &mut Kubernetes) {
         load.wait_until("answers", TIMEOUT, |seen| seen.time_to_settle(now, Some("a"), 50)).unwrap();
     };
     is_served();
+    let peer = peer::connect(lab, cluster);
 
     for (old, new, nodes) in
         [("a3", "a6", ["a4", "a5", "a6"]), ("a4", "a7", ["a5", "a6", "a7"]), ("a5", "a8", ["a6", "a7", "a8"])]
@@ -112,6 +127,7 @@ pub(super) fn all_nodes_are_replaced(cluster: &mut Kubernetes) {
         kubectl(cluster, &format!("drain {old} --ignore-daemonsets --delete-emptydir-data --timeout=5m"));
         remove(cluster, old);
         assert_eq!(wait_for_members(cluster, nodes), first);
+        wait_for_peer(lab, cluster, &peer, new);
     }
     is_served();
     let requests = load.requests().unwrap();
@@ -151,6 +167,7 @@ pub(super) fn all_nodes_are_replaced(cluster: &mut Kubernetes) {
     add(cluster, "a3");
     add(cluster, "a4");
     assert_eq!(wait_for_members(cluster, ["a3", "a4", "a8"]), second, "it is rebuilt once");
+    wait_for_peer(lab, cluster, &peer, "a4");
     kubectl(cluster, "rollout restart deployment/web");
     kubectl(cluster, "rollout status deployment/web --timeout=5m");
     is_served();

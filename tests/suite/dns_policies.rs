@@ -8,9 +8,11 @@ use std::{fs, thread};
 
 use landbridge_demo::Mesh;
 use landbridge_demo::names::{ADS, API, Servers, bucket, policy, query, resolve};
-use landbridge_lab::requirement::{Requirement, met};
+use landbridge_lab::requirement::{Requirement, hubble, met};
 use landbridge_lab::{Host, LabName, Process, Programs, WAIT_TIMEOUT, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::hubble::has_gaps;
 
 const ASKED: [&str; 4] = ["api.example.com", "big.example.com", "whoami.example.com", "**.s3.example.com"];
 const REACHED: [&str; 2] = ["api.example.com", "*.s3.example.com"];
@@ -152,6 +154,48 @@ fn a_pod_reaches_the_addresses_of_its_names_and_no_others() {
     scene.expect("why a/shop/client-a1 api.example.com:22", "allow api.example.com with toFQDNs");
     scene.expect("why a/shop/client-a1 ads.example.com:443", "no rule for DNS allows");
     scene.expect("nodes a -o wide", "running");
+}
+
+#[test]
+fn hubble_shows_queries_and_names() {
+    if !met(&[Requirement::Hubble]) {
+        return;
+    }
+    let Some(scene) = Scene::start("dnsflows") else { return };
+    scene.ask("api");
+    assert!(scene.reaches(API[0], 443));
+    let node = scene.mesh.lab.host("a1").unwrap();
+    let server = format!("unix://{}", node.data_folder().unwrap().join("hubble.sock").display());
+    for (flags, text, other) in [
+        (
+            "--protocol dns --verdict DROPPED",
+            "dns-request proxy DROPPED (DNS Query ads.example.com. A)",
+            "api.",
+        ),
+        (
+            "--type l7 --verdict FORWARDED",
+            r#"dns-response proxy FORWARDED (DNS Answer "198.18.255.1""#,
+            "TCP Flags",
+        ),
+        ("--to-fqdn *.example.com", "-> api.example.com:443 (world)", "DNS"),
+    ] {
+        wait_until(text, || {
+            let mut command = node.command(hubble("hubble").unwrap()).unwrap();
+            let output =
+                command.args(["observe", "--server", &server]).args(flags.split(' ')).output().unwrap();
+            let flows = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            if flows.contains(text) && !flows.contains(other) && !has_gaps(&flows) {
+                Ok(())
+            } else {
+                Err(flows)
+            }
+        });
+    }
+    let metrics = node.run("curl", ["--silent", "http://127.0.0.1:9962/metrics"]).unwrap().stdout;
+    let metrics = String::from_utf8(metrics).unwrap();
+    for name in ["queries", "responses", "response_types"] {
+        assert!(metrics.contains(&format!("\nhubble_dns_{name}_total{{")), "{name}: {metrics}");
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 
+use landbridge_lab::requirement::{Requirement, hubble, met};
 use landbridge_lab::{Flags, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -145,6 +146,32 @@ fn the_router_between_clusters_sees_no_payload() {
     scene.disconnect();
     wait_until("the device to be removed", || !scene.shell("a2", "ip link; ip rule").contains("lb_wg"));
     assert!(wire.assert_has_no_secret(), "before the switch, the capture has the payload");
+}
+
+#[test]
+fn hubble_tells_encrypted_flows_from_plain_ones() {
+    if !met(&[Requirement::Hubble]) {
+        return;
+    }
+    let Some(scene) = Scene::start("flags", &Settings::default()) else { return };
+    scene.encrypt("");
+    let _traffic = [scene.traffic("a2", "b2"), scene.traffic("a2", "a1")];
+    let socket = scene.host("a2").data_folder().unwrap().join("hubble.sock");
+    let observe = format!(
+        "{} observe --server unix://{} --last 200",
+        hubble("hubble").unwrap().display(),
+        socket.display()
+    );
+    for (flag, shown, hidden) in [("--encrypted", "pod-b2", "pod-a1"), ("--unencrypted", "pod-a1", "pod-b2")]
+    {
+        wait_until(flag, || {
+            let flows = scene.shell("a2", &format!("{observe} {flag}"));
+            if flows.contains(shown) && !flows.contains(hidden) { Ok(()) } else { Err(flows) }
+        });
+    }
+    assert!(
+        scene.shell("a2", &format!("{observe} --to-pod shop/pod-b2 -o json")).contains(r#""encrypted":true"#)
+    );
 }
 
 /// Cluster a also encrypts within itself. Where the kernel has WireGuard, its device works with itself and with the library.

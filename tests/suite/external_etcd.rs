@@ -1,40 +1,22 @@
 //! Cluster a keeps its records in a real etcd with three members.
 
+mod certificates;
+
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, etcd, met};
 use landbridge_lab::{Etcd, Flags, Lab, LabName, LabSpec, Programs, try_wait_until, wait_until};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 
+use self::certificates::write_certificates;
 use crate::two_clusters::{
     Credentials, both_clusters_answer_for_a_global_service, etcdctl_reads_the_records,
     traffic_leaves_a_dead_cluster_and_returns,
 };
 
 const NODES: [&str; 3] = ["a1", "a2", "a3"];
-
-/// Writes a CA, and one certificate for the members and their clients. Returns the paths of CA, certificate and key.
-fn write_certificates(folder: &Path) -> [String; 3] {
-    let mut ca = CertificateParams::default();
-    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    ca.distinguished_name.push(DnType::CommonName, "CA of etcd");
-    let (ca, key) = (
-        CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap(),
-        KeyPair::generate().unwrap(),
-    );
-    let certificate = CertificateParams::new([1, 2, 3].map(|node| format!("172.30.1.{node}")))
-        .unwrap()
-        .signed_by(&key, &ca)
-        .unwrap();
-    [("ca", ca.pem()), ("certificate", certificate.pem()), ("key", key.serialize_pem())].map(|(name, pem)| {
-        fs::write(folder.join(name), pem).unwrap();
-        folder.join(name).to_str().unwrap().to_owned()
-    })
-}
 
 #[test]
 fn a_cluster_with_an_external_etcd_connects_fails_over_and_loses_members() {

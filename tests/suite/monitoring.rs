@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, met, prometheus};
-use landbridge_lab::{Direction, Host, LabName, Process, wait_until};
+use landbridge_lab::{Direction, Host, LabName, Process, try_wait_until, wait_until};
 use serde_json::{Value, json};
 
 const ADDRESS: &str = "127.0.0.1:9090";
@@ -73,6 +73,11 @@ fn alerts_fire_when_a_cluster_dies_and_all_panels_have_data() {
         let missing = look_at_all();
         if missing.is_empty() { Ok(()) } else { Err(format!("{missing:#?}")) }
     });
+    // A session of WireGuard lasts three minutes.
+    try_wait_until("an old handshake", Duration::from_mins(4), || {
+        prometheus.firing().contains("LandbridgeHandshakeOld")
+    })
+    .unwrap();
 }
 
 /// Lets clients in cluster a use the web servers of cluster b, while these are healthy.

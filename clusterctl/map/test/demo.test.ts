@@ -21,6 +21,7 @@ test("the map shows both clusters, a drop with its policy, and a failover", asyn
       const far = arc("pod:a/shop/web", "pod:b/shop/cart");
       for (const path of [near, far, arc("pod:b/shop/web", "pod:b/shop/cart")])
         await page.waitForSelector(path + isAllowed);
+      for (const name of ["a", "b"]) await hasText(page, `[aria-label="cluster ${name}"] header > [title]`, "encrypted (");
       await page.setViewport({ width: 1440, height: 560 });
       await page.keyboard.press("f");
       await screenshot(page, "demo");

@@ -114,6 +114,7 @@ const PARTS: &[Part] = &[
             "nodes_are_replaced_without_a_command",
             "a_running_cluster_is_migrated",
             "landbridge_runs_behind_ptp",
+            "the_values_of_the_chart_take_effect",
         ],
     )
     .with_root(),
@@ -122,6 +123,8 @@ const PARTS: &[Part] = &[
         Level::Full,
         &[Need::Setup(Extra::Programs(&HUBBLE))],
         &[
+            "dns_policies::hubble_shows_queries_and_names",
+            "encryption::hubble_tells_encrypted_flows_from_plain_ones",
             "flow_relay::connected_clusters_read_flows_only_if_they_may",
             "flow_relay::hubble_reads_the_flows_of_all_nodes_from_the_apiserver",
             "hubble::hubble_relay_reads_the_flows_of_all_nodes",
