@@ -182,8 +182,7 @@ impl Agent {
         };
 
         let network =
-            NodeNetwork::set_up(&netlink, &uplinks, pods, (config.routing, config.ports.tunnel), config.mtu)
-                .await?;
+            NodeNetwork::set_up(&netlink, &uplinks, pods, (config.routing, config.ports), config.mtu).await?;
         info!(%uplinks, pod_mtu = network.pod_mtu, "node network set up");
         let mut datapath =
             block_in_place(|| Datapath::open_growing(&datapath_options(&config, &uplinks, pods, network)))?;
@@ -300,6 +299,7 @@ impl Agent {
             faults,
             subnets,
             tunnel_port: (config.routing == Routing::Overlay).then_some(config.ports.tunnel),
+            tunnel_protocol: config.ports.tunnel_protocol,
             drained_connections,
             unread_peers: direct_peers.as_ref().map(DirectPeers::problems),
             encryption,

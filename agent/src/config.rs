@@ -13,7 +13,9 @@ use landbridge_bpf_loader::maps::{Exemption, NodeConfig};
 use landbridge_bpf_loader::{Attachment, MapSizes};
 use landbridge_daemon::LogArgs;
 use landbridge_kvstore_client::{ClientOptions, TlsFiles};
-use landbridge_kvstore_schema::{ClusterId, ClusterName, MaxClusters, NodePortRange, ObjectName};
+use landbridge_kvstore_schema::{
+    ClusterId, ClusterName, MaxClusters, NodePortRange, ObjectName, TunnelProtocol,
+};
 use landbridge_proxy::control::{DnsDenial, Folder};
 
 use crate::cni::installation::CniDirs;
@@ -173,15 +175,18 @@ pub struct Args {
         help_heading = "Network"
     )]
     routing: Routing,
-    /// UDP port of tunnels, the same on all nodes of all connected clusters
+    /// Protocol of tunnels, vxlan or geneve, the same on all nodes of all connected clusters
     #[arg(
         long,
-        env = "LANDBRIDGE_AGENT_TUNNEL_PORT",
-        value_name = "PORT",
-        default_value = "8472",
+        env = "LANDBRIDGE_AGENT_TUNNEL_PROTOCOL",
+        value_name = "PROTOCOL",
+        default_value = "vxlan",
         help_heading = "Network"
     )]
-    tunnel_port: NonZeroU16,
+    tunnel_protocol: TunnelProtocol,
+    /// UDP port of tunnels, the same on all nodes of all connected clusters [default: 8472; 6081 for Geneve]
+    #[arg(long, env = "LANDBRIDGE_AGENT_TUNNEL_PORT", value_name = "PORT", help_heading = "Network")]
+    tunnel_port: Option<NonZeroU16>,
     /// The node ports of the cluster, as --service-node-port-range of kube-apiserver
     #[arg(
         long,
@@ -691,7 +696,11 @@ impl TryFrom<Args> for Config {
                 TcMode::Clsact => Some(Attachment::Clsact),
             },
             routing: if chained { Routing::Direct } else { args.routing },
-            ports: PortSettings { tunnel: args.tunnel_port.get(), node_ports: args.node_port_range },
+            ports: PortSettings {
+                tunnel: args.tunnel_port.map_or(args.tunnel_protocol.default_port(), NonZeroU16::get),
+                tunnel_protocol: args.tunnel_protocol,
+                node_ports: args.node_port_range,
+            },
             masquerade: args.masquerade && !chained,
             services: args.services,
             masquerade_ports: args.masquerade_ports,

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use landbridge_bpf_loader::maps::{Address, NodeConfig, Uplink};
 use landbridge_bpf_loader::{DatapathError, Kernel, verify_programs};
 use landbridge_daemon::chain;
+use landbridge_kvstore_schema::TunnelProtocol;
 use rustix::fs::statfs;
 use rustix::thread::{CapabilitySet, capabilities};
 use tracing::warn;
@@ -32,7 +33,7 @@ enum Missing {
     Root,
     Capability(&'static str),
     Kernel(DatapathError),
-    Vxlan,
+    Tunnels(TunnelProtocol),
     CgroupV2(PathBuf),
     BpfFilesystem(PathBuf),
     Uplink(UplinkError),
@@ -48,9 +49,10 @@ impl fmt::Display for Missing {
             Self::Capability(name) => {
                 write!(f, "no capability {name}: add it to the container or the systemd unit")
             }
-            Self::Vxlan => write!(
+            Self::Tunnels(protocol) => write!(
                 f,
-                "the kernel has no VXLAN interfaces: install its module vxlan, and allow to load it"
+                "the kernel has no {protocol} interfaces: install its module {}, and allow to load it",
+                protocol.name()
             ),
             Self::Kernel(error) => write!(f, "kernel cannot run the datapath: {}", chain(error)),
             Self::CgroupV2(path) => {
@@ -110,8 +112,8 @@ pub(crate) async fn check(
         // loaded.
         missing.push(Missing::Kernel(error));
     }
-    if netlink.lacks_vxlan().await {
-        missing.push(Missing::Vxlan);
+    if netlink.lacks_tunnels(config.ports.tunnel_protocol).await {
+        missing.push(Missing::Tunnels(config.ports.tunnel_protocol));
     }
     if filesystem_type(&config.cgroup) != Some(CGROUP2_MAGIC) {
         missing.push(Missing::CgroupV2(config.cgroup.clone()));

@@ -70,10 +70,12 @@ kubeProxyReplacement: true
 migration:
   # Run beside the former CNI, and take over the nodes that `clusterctl migrate` moves: docs/migration.md
   enabled: false
-# `tunnel` sends packets to other nodes through VXLAN. `native` needs a network that routes pod addresses.
+# `tunnel` sends packets to other nodes through tunnels. `native` needs a network that routes pod addresses.
 routingMode: tunnel
-# UDP port of the tunnels, the same in all connected clusters. While it changes, old and new nodes do not reach each other
-tunnelPort: 8472
+# `vxlan` or `geneve`, the same in all connected clusters. While it changes, old and new nodes do not reach each other
+tunnelProtocol: vxlan
+# Likewise their UDP port. 0 means 8472, or 6081 for Geneve
+tunnelPort: 0
 # Has to be false: Landbridge adds no routes for `native`
 autoDirectNodeRoutes: false
 # Network interfaces to other nodes and to the outside, the same on all nodes, such as `eth0,eth1` or `eth+`. Default: all that have a route

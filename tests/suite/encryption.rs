@@ -212,6 +212,26 @@ fn direct_routing_gets_a_tunnel_for_encrypted_nodes() {
     assert!(wire.assert_has_no_secret());
 }
 
+/// Runs in virtual machines, because their kernels have Geneve.
+#[test]
+fn geneve_replaces_vxlan_with_and_without_encryption() {
+    let flags = [Flags { apiservers: &[], agents: &["--tunnel-protocol=geneve"] }, Flags::default()];
+    let Some(mut scene) = Scene::start("geneve", &Settings { flags, ..Settings::default() }) else { return };
+    scene.expect("connect a b --dry-run", 1, "the tunnels of cluster a use Geneve, but those of b use VXLAN");
+    scene.mesh.b.set_agent_env("LANDBRIDGE_AGENT_TUNNEL_PROTOCOL", "geneve");
+    (0..2).for_each(|node| scene.mesh.b.restart_agent(node).unwrap());
+    scene.expect("connect a b --dry-run", 0, "can be connected");
+    let (wire, tunnels) = (scene.capture("wan", "a"), scene.capture("b2", "eth0"));
+    let traffic = scene.switch_on();
+    assert!(tunnels.has([0, 0, 0x65, 0x58]), "Geneve without options, with Ethernet inside");
+    let interface = |scene: &Scene| scene.shell("a2", "ip -oneline link show lb_vxlan");
+    let before = interface(&scene);
+    scene.mesh.a.restart_agent(1).unwrap();
+    traffic.assert_flows();
+    assert_eq!(interface(&scene), before, "a restart keeps it");
+    assert!(wire.assert_has_no_secret());
+}
+
 #[test]
 fn nodes_without_ipv4_encrypt() {
     let Some(mut scene) = Scene::start("secret6", &Settings { has_ipv4: false, ..Settings::default() })

@@ -10,6 +10,7 @@ use landbridge_lab::{GuestKernel, Programs};
 
 const LOAD: &str = "datapath::settings::the_verifier_accepts_all_programs";
 const PACKETS: &str = "kernels::guest::connected_clusters_pass_packets";
+const GENEVE: &str = "encryption::geneve_replaces_vxlan_with_and_without_encryption";
 
 /// Runs a shell script in a virtual machine, with `$0` set to `program`. Fails unless it succeeds.
 fn assert_succeeds(series: &'static str, script: &str, program: &Path) {
@@ -55,6 +56,16 @@ fn packets_pass_on_6_1() {
 #[test]
 fn packets_pass_on_6_12() {
     assert_passes("6.12", PACKETS);
+}
+
+#[test]
+fn geneve_works_on_6_1() {
+    assert_passes("6.1", GENEVE);
+}
+
+#[test]
+fn geneve_works_on_6_12() {
+    assert_passes("6.12", GENEVE);
 }
 
 #[test]

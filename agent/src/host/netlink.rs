@@ -10,15 +10,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use futures_util::TryStreamExt;
+use landbridge_kvstore_schema::TunnelProtocol;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressScope};
 use rtnetlink::packet_route::link::{
-    InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    InfoData, InfoGeneve, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use rtnetlink::packet_route::route::{RouteMessage, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{
-    AddressMessageBuilder, Error as KernelError, Handle, LinkUnspec, LinkVeth, LinkVxlan,
-    RouteMessageBuilder, new_connection,
+    AddressMessageBuilder, Error as KernelError, Handle, LinkGeneve, LinkMessageBuilder, LinkUnspec,
+    LinkVeth, LinkVxlan, RouteMessageBuilder, new_connection,
 };
 use rustix::io::Errno;
 use tokio_util::task::AbortOnDropHandle;
@@ -66,8 +67,9 @@ pub(crate) struct Interface {
 /// Kind of an interface. Kinds that this program does not create are [`InterfaceKind::Other`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InterfaceKind {
-    /// A VXLAN interface in external mode: each packet carries its tunnel metadata.
+    /// A tunnel interface in external mode: each packet carries its tunnel metadata.
     Overlay {
+        protocol: TunnelProtocol,
         /// UDP port
         port: u16,
     },
@@ -137,9 +139,9 @@ impl Netlink {
         found.ok_or_else(|| NetlinkError::new(action, Errno::NODEV.into()))
     }
 
-    /// Whether the kernel does not know VXLAN interfaces. Changes nothing, because it asks for one with an invalid MTU.
-    pub(crate) async fn lacks_vxlan(&self) -> bool {
-        let refused = self.add_overlay("lb_probe", 1, 1).await;
+    /// Whether the kernel lacks such interfaces. Changes nothing, because it asks for one with an invalid MTU.
+    pub(crate) async fn lacks_tunnels(&self, protocol: TunnelProtocol) -> bool {
+        let refused = self.add_overlay("lb_probe", protocol, 1, 1).await;
         refused.is_err_and(|error| error.source.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error()))
     }
 
@@ -148,12 +150,31 @@ impl Netlink {
         self.handle.link().get().execute().try_collect().await.map_err(failed("list interfaces"))
     }
 
-    /// Creates a VXLAN interface (RFC 7348) in external mode: each packet carries its tunnel metadata.
-    pub(crate) async fn add_overlay(&self, name: &str, port: u16, mtu: u32) -> Result<(), NetlinkError> {
-        // VNI 0 accepts all VNIs, because the VNI carries the sender's identity.
-        let message =
-            LinkVxlan::new(name, 0).collect_metadata(true).learning(false).port(port).mtu(mtu).arp(false);
-        self.add_link(message.build(), format!("create the VXLAN interface {name} at UDP port {port}")).await
+    /// Creates a tunnel interface in external mode: each packet carries its tunnel metadata.
+    pub(crate) async fn add_overlay(
+        &self,
+        name: &str,
+        protocol: TunnelProtocol,
+        port: u16,
+        mtu: u32,
+    ) -> Result<(), NetlinkError> {
+        let message = match protocol {
+            // VNI 0 accepts all VNIs, because the VNI carries the sender's identity.
+            TunnelProtocol::Vxlan => LinkVxlan::new(name, 0)
+                .collect_metadata(true)
+                .learning(false)
+                .port(port)
+                .mtu(mtu)
+                .arp(false)
+                .build(),
+            TunnelProtocol::Geneve => LinkMessageBuilder::<LinkGeneve>::new(name)
+                .collect_metadata()
+                .port(port)
+                .mtu(mtu)
+                .arp(false)
+                .build(),
+        };
+        self.add_link(message, format!("create the {protocol} interface {name} at UDP port {port}")).await
     }
 
     /// Creates a veth pair: `name` with `mac` here, and `peer` in another namespace. Both are down.
@@ -178,7 +199,7 @@ impl Netlink {
     /// Sets an interface up, and its MTU if given.
     pub(crate) async fn set_up(&self, index: u32, mtu: Option<u32>) -> Result<(), NetlinkError> {
         let message = LinkUnspec::new_with_index(index).up();
-        let message = mtu.into_iter().fold(message, rtnetlink::LinkMessageBuilder::mtu);
+        let message = mtu.into_iter().fold(message, LinkMessageBuilder::mtu);
         let outcome = self.handle.link().set(message.build()).execute().await;
         outcome.map_err(failed(format!("set interface {index} up")))
     }
@@ -407,21 +428,28 @@ fn kind(infos: &[LinkInfo]) -> InterfaceKind {
     match kind {
         Some(InfoKind::Veth) => InterfaceKind::Veth,
         Some(InfoKind::Wireguard) => InterfaceKind::WireGuard,
-        Some(InfoKind::Vxlan) => overlay(infos).unwrap_or(InterfaceKind::Other),
+        Some(InfoKind::Vxlan | InfoKind::Geneve) => {
+            infos.iter().find_map(overlay).unwrap_or(InterfaceKind::Other)
+        }
         _ => InterfaceKind::Other,
     }
 }
 
-fn overlay(infos: &[LinkInfo]) -> Option<InterfaceKind> {
-    let settings = infos.iter().find_map(|info| match info {
-        LinkInfo::Data(InfoData::Vxlan(settings)) => Some(settings),
-        _ => None,
-    })?;
-    let port = settings.iter().find_map(|setting| match setting {
-        InfoVxlan::Port(port) => Some(*port),
-        _ => None,
-    })?;
-    settings.contains(&InfoVxlan::CollectMetadata(true)).then_some(InterfaceKind::Overlay { port })
+fn overlay(info: &LinkInfo) -> Option<InterfaceKind> {
+    let (protocol, port) = match info {
+        LinkInfo::Data(InfoData::Vxlan(settings)) if settings.contains(&InfoVxlan::CollectMetadata(true)) => {
+            let port =
+                |setting: &InfoVxlan| if let InfoVxlan::Port(port) = setting { Some(*port) } else { None };
+            (TunnelProtocol::Vxlan, settings.iter().find_map(port)?)
+        }
+        LinkInfo::Data(InfoData::Geneve(settings)) if settings.contains(&InfoGeneve::CollectMetadata) => {
+            let port =
+                |setting: &InfoGeneve| if let InfoGeneve::Port(port) = setting { Some(*port) } else { None };
+            (TunnelProtocol::Geneve, settings.iter().find_map(port)?)
+        }
+        _ => return None,
+    };
+    Some(InterfaceKind::Overlay { protocol, port })
 }
 
 fn failed(action: impl Into<String>) -> impl FnOnce(KernelError) -> NetlinkError {

@@ -13,6 +13,7 @@ mod uplink;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use landbridge_agent_mesh::PortSettings;
 use landbridge_kvstore_schema::IpPrefix;
 use tracing::{info, warn};
 
@@ -23,9 +24,10 @@ use crate::host::netlink::{Interface, InterfaceKind, Netlink, NetlinkError};
 use crate::host::pod_network::PodNetwork;
 use crate::host::sysctl::{self, SysctlError};
 
+/// It also has this name with Geneve, so that rules of firewalls stay valid.
 pub(crate) const OVERLAY_INTERFACE: &str = "lb_vxlan";
 pub(crate) const WIREGUARD_INTERFACE: &str = "lb_wg";
-/// Bytes that a tunnel over IPv4 adds to a packet: Ethernet 14, VXLAN 8, UDP 8, IPv4 20.
+/// Bytes that a tunnel over IPv4 adds to a packet: Ethernet 14, VXLAN or Geneve 8, UDP 8, IPv4 20.
 const OVERLAY_OVERHEAD: u32 = 50;
 /// An IPv6 header is longer than an IPv4 header by this many bytes.
 const LONGER_HEADER: u32 = 20;
@@ -51,7 +53,7 @@ pub(crate) enum NodeNetworkError {
 /// How packets of pods reach other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Routing {
-    /// VXLAN tunnels, over any network
+    /// Tunnels, over any network
     Overlay,
     /// No tunnels: the network must have a route to the pods of every node
     Direct,
@@ -87,7 +89,7 @@ impl NodeNetwork {
         netlink: &Netlink,
         uplinks: &Uplinks,
         pods: PodNetwork,
-        (routing, port): (Routing, u16),
+        (routing, ports): (Routing, PortSettings),
         mtu: Option<u32>,
     ) -> Result<Self, NodeNetworkError> {
         let mtu = uplinks.iter().map(|uplink| uplink.mtu).chain(mtu).min().unwrap_or_default();
@@ -103,7 +105,7 @@ impl NodeNetwork {
         }
         let overlay_mtu = mtu - overhead;
         let has_ipv6 = pods.has_ipv6();
-        let overlay = set_up_overlay(netlink, port, mtu, has_ipv6).await?;
+        let overlay = set_up_overlay(netlink, ports, mtu, has_ipv6).await?;
         set_addresses(netlink, overlay, pods).await?;
         set_kernel_parameters(uplinks, has_ipv6)?;
         if pods.cidr().is_some() {
@@ -196,7 +198,7 @@ pub(crate) const fn host_prefix_len(address: IpAddr) -> u8 {
 
 async fn set_up_overlay(
     netlink: &Netlink,
-    port: u16,
+    PortSettings { tunnel: port, tunnel_protocol: protocol, .. }: PortSettings,
     mtu: u32,
     has_ipv6: bool,
 ) -> Result<u32, NodeNetworkError> {
@@ -204,14 +206,14 @@ async fn set_up_overlay(
         if error.is_taken() { NodeNetworkError::PortTaken(port, error) } else { error.into() }
     };
     match netlink.interface(OVERLAY_INTERFACE).await? {
-        Some(Interface { kind: InterfaceKind::Overlay { port: found }, .. }) if found == port => {}
+        Some(Interface { kind, .. }) if kind == (InterfaceKind::Overlay { protocol, port }) => {}
         Some(other) => {
             warn!(interface = OVERLAY_INTERFACE, kind = ?other.kind, "replacing an interface of another kind");
             netlink.remove_link(OVERLAY_INTERFACE).await?;
-            netlink.add_overlay(OVERLAY_INTERFACE, port, mtu).await.map_err(explain)?;
+            netlink.add_overlay(OVERLAY_INTERFACE, protocol, port, mtu).await.map_err(explain)?;
         }
         None => {
-            netlink.add_overlay(OVERLAY_INTERFACE, port, mtu).await.map_err(explain)?;
+            netlink.add_overlay(OVERLAY_INTERFACE, protocol, port, mtu).await.map_err(explain)?;
             info!(interface = OVERLAY_INTERFACE, mtu, "overlay interface created");
         }
     }

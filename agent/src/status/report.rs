@@ -16,7 +16,7 @@ use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
     AppliedDrains, ClusterName, ConnectErrors, DrainedConnections, DropCount, EncryptionReport, IpPrefix,
-    LandbridgeRecord, NodeReport, ObjectName, PathReport,
+    LandbridgeRecord, NodeReport, ObjectName, PathReport, TunnelProtocol,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -76,6 +76,7 @@ pub(crate) struct ReportSources {
     pub(crate) encryption: watch::Receiver<EncryptionReport>,
     /// `None` with direct routing.
     pub(crate) tunnel_port: Option<u16>,
+    pub(crate) tunnel_protocol: TunnelProtocol,
     /// The networks of the uplinks.
     pub(crate) subnets: Vec<IpPrefix>,
     /// Request to renew the agent's certificate. `None` if the report is not used for that.
@@ -227,6 +228,7 @@ impl ReportSources {
             omitted_paths: BTreeMap::new(),
             subnets: self.subnets.clone(),
             tunnel_port: self.tunnel_port,
+            tunnel_protocol: self.tunnel_protocol,
             endpoints: status.endpoints,
             drops: drops.into_iter().map(drop_count).collect(),
             maps,

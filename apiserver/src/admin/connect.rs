@@ -19,7 +19,7 @@ use landbridge_api::admin::{AddPeerRequest, AddPeerResponse, DescribeClusterResp
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node,
-    ObjectName, Peer, used_ca_key,
+    ObjectName, Peer, TunnelProtocol, used_ca_key,
 };
 use tokio::time::{Instant, sleep};
 use tracing::info;
@@ -73,6 +73,7 @@ impl AdminContext {
             is_chained: self.is_chained(),
             lacks_flow_relay: self.config.hubble_relay_listen.is_none(),
             tunnel_port: reports.values().find_map(|report| report.tunnel_port).unwrap_or_default().into(),
+            uses_geneve: reports.values().any(|report| report.tunnel_protocol == TunnelProtocol::Geneve),
         })
     }
 

@@ -81,6 +81,10 @@ pub enum Conflict {
     )]
     TunnelPort { names: [String; 2], ports: [u32; 2] },
     #[error(
+        "the tunnels of cluster {geneve} use Geneve, but those of {vxlan} use VXLAN; set the same tunnelProtocol in all clusters"
+    )]
+    TunnelProtocol { geneve: String, vxlan: String },
+    #[error(
         "cluster {chained} runs behind another CNI and has no tunnels, but {other} uses them; set routingMode=native there"
     )]
     Chained { chained: String, other: String },
@@ -138,7 +142,18 @@ pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Confl
             other: names[1 - chained].clone(),
         });
     }
-    (!ports.contains(&0) && ports[0] != ports[1]).then_some(Conflict::TunnelPort { names, ports })
+    if ports.contains(&0) {
+        return None;
+    }
+    if let Some(side) =
+        [0, 1].into_iter().find(|side| clusters[*side].uses_geneve && !clusters[1 - side].uses_geneve)
+    {
+        return Some(Conflict::TunnelProtocol {
+            geneve: names[side].clone(),
+            vxlan: names[1 - side].clone(),
+        });
+    }
+    (ports[0] != ports[1]).then_some(Conflict::TunnelPort { names, ports })
 }
 
 fn check_id(

@@ -104,7 +104,10 @@ spec:
             - {name: LANDBRIDGE_AGENT_MTU, value: {{ quote . }}}
             {{- end }}
             - {name: LANDBRIDGE_AGENT_ROUTING, value: {{ if eq .Values.routingMode "native" }}direct{{ else }}overlay{{ end }}}
-            - {name: LANDBRIDGE_AGENT_TUNNEL_PORT, value: {{ .Values.tunnelPort | default 8472 | quote }}}
+            - {name: LANDBRIDGE_AGENT_TUNNEL_PROTOCOL, value: {{ .Values.tunnelProtocol | default "vxlan" | quote }}}
+            {{- if .Values.tunnelPort }}
+            - {name: LANDBRIDGE_AGENT_TUNNEL_PORT, value: {{ .Values.tunnelPort | quote }}}
+            {{- end }}
             - {name: LANDBRIDGE_AGENT_NODE_PORT_RANGE, value: {{ quote .Values.nodePort.range }}}
             - {name: LANDBRIDGE_AGENT_MASQUERADE, value: {{ .Values.enableIPv4Masquerade | quote }}}
             - {name: LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY, value: {{ .Values.socketLB.hostNamespaceOnly | quote }}}

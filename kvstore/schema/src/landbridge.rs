@@ -53,6 +53,7 @@ mod key;
 mod local;
 mod shared;
 mod traffic;
+mod tunnel;
 
 pub use config::{
     Grantee, Invite, Peer, certificate_authority_key, load_balancer_ips_key, load_balancer_ips_prefix,
@@ -84,6 +85,7 @@ pub use traffic::{
     ClientTraffic, ClientView, DrainNote, DrainedPart, Drains, Proposal, Ramp, TrafficRecords,
     is_local_traffic_key,
 };
+pub use tunnel::TunnelProtocol;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -68,6 +68,7 @@ const PARTS: &[Part] = &[
             "kernels::rules_for_dns_work_on_6_1",
             "kernels::host_policies_work_on_6_1",
             "kernels::encryption_works_on_6_1",
+            "kernels::geneve_works_on_6_1",
             "kernels::second_tries_work_on_6_1",
             "kernels::the_check_names_what_a_node_lacks_on_6_1",
         ],
@@ -76,7 +77,11 @@ const PARTS: &[Part] = &[
         "kernels",
         Level::Full,
         &[guest(LINUX_6_12)],
-        &["kernels::packets_pass_on_6_12", "kernels::encryption_works_on_6_12"],
+        &[
+            "kernels::packets_pass_on_6_12",
+            "kernels::encryption_works_on_6_12",
+            "kernels::geneve_works_on_6_12",
+        ],
     ),
     part("kernels", Level::Full, &[guest(LINUX_6_18)], &["kernels::programs_load_on_6_18"]),
     part("kernels", Level::Full, &[guest(LINUX_7_3)], &["kernels::programs_load_on_7_3"]),
@@ -87,6 +92,7 @@ const PARTS: &[Part] = &[
         &[],
         &[
             "datapath::settings::the_verifier_accepts_all_programs",
+            "encryption::geneve_replaces_vxlan_with_and_without_encryption",
             "kernels::guest::connected_clusters_pass_packets",
         ],
     ),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::{KEY_CHECK_PORT, ServiceKey, WIREGUARD_PORT};
-use landbridge_kvstore_schema::{LocalService, NodePortRange};
+use landbridge_kvstore_schema::{LocalService, NodePortRange, TunnelProtocol};
 
 use crate::nodes::topology::Topology;
 
@@ -17,13 +17,14 @@ pub struct PortSettings {
     /// UDP port of tunnels. No service has a backend there: from outside, anyone could send tunnel packets with any identity
     /// through it.
     pub tunnel: u16,
+    pub tunnel_protocol: TunnelProtocol,
     pub node_ports: NodePortRange,
 }
 
 impl Default for PortSettings {
-    /// The tunnel port is that of Linux and Cilium; RFC 7348 has 4789.
     fn default() -> Self {
-        Self { tunnel: 8472, node_ports: NodePortRange::default() }
+        let tunnel_protocol = TunnelProtocol::default();
+        Self { tunnel: tunnel_protocol.default_port(), tunnel_protocol, node_ports: NodePortRange::default() }
     }
 }
 

@@ -203,6 +203,9 @@ fn clusters_need_the_same_kind_of_path() {
     let [usual, other, direct, chained] =
         &[cluster(8472, false), cluster(8473, false), cluster(0, false), cluster(0, true)];
     assert!(matches!(network_conflict([usual, other]), Some(Conflict::TunnelPort { .. })));
+    let geneve = &DescribeClusterResponse { uses_geneve: true, ..usual.clone() };
+    assert!(matches!(network_conflict([usual, geneve]), Some(Conflict::TunnelProtocol { .. })));
+    assert_eq!([[geneve, geneve], [geneve, direct]].map(network_conflict), [None, None]);
     assert!(matches!(network_conflict([usual, chained]), Some(Conflict::Chained { .. })));
     assert_eq!(
         [[usual, usual], [chained, direct], [chained, chained]].map(network_conflict),

@@ -264,7 +264,7 @@ fn advice(missing: &[String]) -> &'static str {
     } else if has(NOT_FOLLOWED) {
         "check that its agent runs, and has the version of the apiserver"
     } else if has(NO_RESPONSE) {
-        "allow the tunnel between all nodes of both clusters (UDP port 8472 by default), or the pod CIDRs with \
+        "allow the tunnel between all nodes of both clusters (UDP port 8472 by default, 6081 with Geneve), or the pod CIDRs with \
          direct routing; across NAT, only --encryption on works"
     } else if has(LARGE_PACKETS) {
         "set --mtu of all agents (chart value `MTU`) to the size that the network between the clusters carries"

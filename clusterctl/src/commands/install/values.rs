@@ -39,6 +39,7 @@ pub(super) struct Values {
     pub(super) migration: Switch,
     auto_direct_node_routes: bool,
     routing_mode: RoutingMode,
+    tunnel_protocol: TunnelProtocol,
     tunnel_port: u16,
     #[schemars(extend("type" = ["string", "array"]))]
     devices: String,
@@ -156,6 +157,16 @@ struct Encryption {
     #[schemars(pattern(r"^[0-9]+[smhd]$"))]
     key_lifetime: String,
     user_space_resources: Map<String, Value>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum TunnelProtocol {
+    Vxlan,
+    Geneve,
+    /// The default of Cilium's chart. It means VXLAN.
+    #[serde(rename = "")]
+    Unset,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{LandbridgeRecord, is_default, key};
 use crate::{
     Area, ClusterName, DrainedPart, EncryptionMode, IpPrefix, LandbridgeKey, NamespacedName, ObjectName,
+    TunnelProtocol,
 };
 
 /// State of a node, measured by its agent.
@@ -34,6 +35,8 @@ pub struct NodeReport {
     /// UDP port of its tunnels. `None` with direct routing, and for older versions.
     #[serde(skip_serializing_if = "is_default")]
     pub tunnel_port: Option<u16>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tunnel_protocol: TunnelProtocol,
     /// Number of pods on the node.
     pub endpoints: u32,
     pub drops: Vec<DropCount>,

@@ -192,7 +192,8 @@ impl Mesh {
                 "check that {node} runs, and that the network between the nodes forwards its packets{}",
                 match route {
                     _ if is_encrypted => " (WireGuard, UDP port 51871)".to_owned(),
-                    Ok(Route::Tunnel(_)) => format!(" (VXLAN, UDP port {})", self.ports.tunnel),
+                    Ok(Route::Tunnel(_)) =>
+                        format!(" ({}, UDP port {})", self.ports.tunnel_protocol, self.ports.tunnel),
                     _ => String::new(),
                 }
             );

@@ -5,15 +5,14 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::ResourceExt as _;
 use landbridge_api::admin::{DescribeClusterResponse, GetStatusResponse, NodeStatus};
 use landbridge_apiserver::pki::Certificate;
-use landbridge_kvstore_schema::{ClusterName, IpPrefix};
+use landbridge_kvstore_schema::{ClusterName, IpPrefix, TunnelProtocol};
 use serde_json::Value;
 
-const VXLAN_PORT: u32 = 8472;
 /// Maximum number of URLs with a node port.
 const MAX_NODE_URLS: usize = 5;
 /// Settings with a value that Landbridge cannot work with, and the way out in terms of the chart.
@@ -81,10 +80,6 @@ impl Installation {
         let settings =
             UNSUPPORTED.iter().map(|(key, value, reason)| (self.setting(key) == Some(value), *reason));
         let others = [
-            (
-                has_tunnels && self.setting("tunnel-protocol") == Some("geneve"),
-                "its tunnels use Geneve: set tunnelProtocol=vxlan",
-            ),
             (self.service.is_none(), "it publishes no records: set clustermesh.useAPIServer=true"),
             (
                 self.service.is_some() && store_endpoints.is_empty(),
@@ -101,8 +96,11 @@ impl Installation {
             settings.chain(others).filter_map(|(applies, reason)| applies.then_some(reason)).collect();
         ensure!(reasons.is_empty(), "Cilium's settings allow no connection:\n  - {}", reasons.join("\n  - "));
         let ca = Certificate::from_pem(self.ca()?.0).context("cannot read the Secret cilium-ca")?;
-        let tunnel_port =
-            Some(self.number("tunnel-port", 0)?).filter(|port| *port != 0).unwrap_or(VXLAN_PORT);
+        let protocol = self.setting("tunnel-protocol").unwrap_or("vxlan").parse::<TunnelProtocol>();
+        let protocol = protocol.map_err(|error| anyhow!("tunnel-protocol in cilium-config: {error}"))?;
+        let tunnel_port = Some(self.number("tunnel-port", 0)?)
+            .filter(|port| *port != 0)
+            .unwrap_or(protocol.default_port().into());
         Ok(DescribeClusterResponse {
             name: self.name().to_owned(),
             id: self.number("cluster-id", 0)?,
@@ -115,6 +113,7 @@ impl Installation {
             peers: self.peers().map(str::to_owned).collect(),
             nodes: self.nodes.iter().map(Node::name_any).collect(),
             tunnel_port: if has_tunnels { tunnel_port } else { 0 },
+            uses_geneve: protocol == TunnelProtocol::Geneve,
             ..DescribeClusterResponse::default()
         })
     }
@@ -257,23 +256,14 @@ mod tests {
 
     #[test]
     fn all_unsupported_settings_are_named_at_once() {
-        let mut found =
-            installation(&[("tunnel-protocol", "geneve"), ("enable-wireguard", "true"), ("ipam", "eni")]);
+        let mut found = installation(&[("enable-wireguard", "true"), ("ipam", "eni")]);
         found.has_users = false;
         let error = found.describe(&[]).unwrap_err().to_string();
         let advice: Vec<_> = error.lines().skip(1).filter_map(|line| line.rsplit(' ').next()).collect();
-        let expected = [
-            "encryption.enabled=false",
-            "tunnelProtocol=vxlan",
-            "clustermesh.apiserver.tls.authMode=migration",
-            "--cilium-pod-cidr",
-        ];
+        let expected =
+            ["encryption.enabled=false", "clustermesh.apiserver.tls.authMode=migration", "--cilium-pod-cidr"];
         assert_eq!(advice, expected);
-        let native = installation(&[("tunnel-protocol", "geneve"), ("routing-mode", "native")]);
-        assert!(
-            native.describe(&[]).unwrap_err().to_string().contains("cilium-ca"),
-            "without tunnels, their protocol does not matter"
-        );
+        let native = installation(&[("routing-mode", "native")]);
         let with_tunnels =
             DescribeClusterResponse { tunnel_port: 8472, ..DescribeClusterResponse::default() };
         assert!(native.check_peer(&with_tunnels).is_err() && found.check_peer(&with_tunnels).is_ok());

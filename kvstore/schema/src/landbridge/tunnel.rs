@@ -1,0 +1,55 @@
+//! The protocol of the tunnels between nodes.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// Both add 50 bytes to a packet over IPv4, and carry the identity of the sender in their VNI.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TunnelProtocol {
+    /// RFC 7348
+    #[default]
+    Vxlan,
+    /// RFC 8926, without options
+    Geneve,
+}
+
+impl TunnelProtocol {
+    /// Its name in settings. The kernel's module has it, too.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Vxlan => "vxlan",
+            Self::Geneve => "geneve",
+        }
+    }
+
+    /// The UDP port that Linux and Cilium use. For VXLAN, RFC 7348 has 4789 instead.
+    pub const fn default_port(self) -> u16 {
+        match self {
+            Self::Vxlan => 8472,
+            Self::Geneve => 6081,
+        }
+    }
+}
+
+impl fmt::Display for TunnelProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Vxlan => "VXLAN",
+            Self::Geneve => "Geneve",
+        })
+    }
+}
+
+impl FromStr for TunnelProtocol {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        [Self::Vxlan, Self::Geneve]
+            .into_iter()
+            .find(|known| known.name() == text)
+            .ok_or("use vxlan or geneve")
+    }
+}
