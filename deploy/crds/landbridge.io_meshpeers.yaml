@@ -73,6 +73,9 @@ spec:
                   caCertificate:
                     description: CA certificate of the peer's store, in PEM format.
                     type: string
+                  cilium:
+                    description: Whether the peer runs Cilium.
+                    type: boolean
                   clusterID:
                     description: ID of the peer, unique among connected clusters.
                     format: int32

@@ -73,6 +73,13 @@ impl AdminContext {
             is_chained: self.is_chained(),
             lacks_flow_relay: self.config.hubble_relay_listen.is_none(),
             tunnel_port: reports.values().find_map(|report| report.tunnel_port).unwrap_or_default().into(),
+            is_cilium: false,
+            cilium_peers: peers
+                .records
+                .iter()
+                .filter(|(_, peer)| peer.is_cilium)
+                .map(|(name, _)| name.to_string())
+                .collect(),
             uses_geneve: reports.values().any(|report| report.tunnel_protocol == TunnelProtocol::Geneve),
         })
     }
@@ -172,6 +179,7 @@ impl AdminContext {
             node_addresses: peer.addresses.nodes.into_iter().collect(),
             unconfirmed_until: confirmed.is_none().then(|| deadline(now, timeout_seconds)),
             encryption: kept.map_or(requested, |known| known.encryption),
+            is_cilium: description.is_cilium,
             flow_relays: known.remove(&peer.name).map(|known| known.flow_relays).unwrap_or_default(),
         };
         self.extend_reader(&peer.name, deadline(now, timeout_seconds)).await?;

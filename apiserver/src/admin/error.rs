@@ -117,6 +117,11 @@ pub enum AdminError {
         "the CA of cluster {cluster} is being replaced; complete that first: clusterctl replace-ca {cluster}"
     )]
     CaReplacement { cluster: ClusterName },
+    #[error(
+        "cluster {peer} runs Cilium, which cannot learn a new CA; run `clusterctl disconnect {cluster} {peer}`, replace the CA, \
+         and connect them again"
+    )]
+    CaOfCiliumPeer { cluster: ClusterName, peer: ClusterName },
     #[error("the CA with the fingerprint {fingerprint} is not in use; another replacement has begun since")]
     OtherCa { fingerprint: String },
     #[error("{}", chain(.0))]
@@ -149,6 +154,7 @@ impl AdminError {
             | Self::Connected { .. }
             | Self::NoService { .. }
             | Self::CaReplacement { .. }
+            | Self::CaOfCiliumPeer { .. }
             | Self::NoFlowRelay { .. }
             | Self::FewMembers { .. }
             | Self::ExternalStore

@@ -29,6 +29,10 @@ impl AdminContext {
         let _lock = self.connect_lock.lock().await;
         let known = receive(&self.pki, &self.store, now).await?;
         if !self.pki.is_being_replaced() {
+            let peers = self.list_records::<Peer>(&Peer::prefix()).await?;
+            if let Some((peer, _)) = peers.into_iter().find(|(_, peer)| peer.is_cilium) {
+                return Err(AdminError::CaOfCiliumPeer { cluster: self.config.cluster().clone(), peer });
+            }
             share(&self.pki, &self.store, known, self.pki.start_replacement(now)?, now).await?;
             info!(ca = self.pki.ca().fingerprint(), "created a new CA for the cluster");
         }

@@ -207,6 +207,7 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
         refused: state.counts.refused.values().sum(),
         refusals: state.counts.refusals.clone(),
         reads_flows: peer.reads_flows,
+        is_cilium: peer.record.is_cilium,
         encryption: peer.record.encryption.name().to_owned(),
         node_cidrs: peer.record.node_cidrs.iter().flatten().map(ToString::to_string).collect(),
     }

@@ -95,6 +95,7 @@ fn peer() -> Peer {
         node_addresses: vec![],
         unconfirmed_until: None,
         flow_relays: Vec::new(),
+        is_cilium: false,
     }
 }
 

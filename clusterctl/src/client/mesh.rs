@@ -1,6 +1,6 @@
 //! The clusters that a command for the whole mesh calls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -29,6 +29,8 @@ pub(crate) struct Member {
     pub(crate) name: String,
     /// Names of the connected clusters.
     pub(crate) peers: Vec<String>,
+    /// Those of them that run Cilium.
+    pub(crate) cilium_peers: Vec<String>,
     /// Fingerprint of its CA. Clusters of different meshes may have the same name.
     ca: String,
 }
@@ -43,7 +45,13 @@ impl Member {
         let mut cluster = Cluster::open(context).await?;
         let description = cluster.api.describe_cluster(DescribeClusterRequest {}).await;
         let description = description.map_err(|status| cluster.error(&status))?.into_inner();
-        Ok(Self { cluster, name: description.name, peers: description.peers, ca: description.ca_fingerprint })
+        Ok(Self {
+            cluster,
+            name: description.name,
+            peers: description.peers,
+            cilium_peers: description.cilium_peers,
+            ca: description.ca_fingerprint,
+        })
     }
 }
 
@@ -66,15 +74,17 @@ impl Mesh {
     pub(crate) async fn of(mut all: Vec<ClusterContext>, timeout: Duration) -> Self {
         all.sort_by(|a, b| a.name.cmp(&b.name));
         all.dedup_by(|a, b| a.name == b.name);
-        let open = |context| Member::open_within(context, timeout);
+        let open = |context: ClusterContext| async move {
+            (context.name.clone(), Member::open_within(context, timeout).await)
+        };
         let mut opening: JoinSet<_> = all.into_iter().map(open).collect();
         let (mut members, mut unreachable) = (Vec::<Member>::new(), Vec::new());
         let mut own_names = BTreeMap::new();
-        while let Some(Ok(opened)) = opening.join_next().await {
+        while let Some(Ok((name, opened))) = opening.join_next().await {
             let member = match opened {
                 Ok(member) => member,
                 Err(error) => {
-                    unreachable.push(error);
+                    unreachable.push((name, error));
                     continue;
                 }
             };
@@ -83,16 +93,28 @@ impl Mesh {
             match known {
                 None => members.push(member),
                 Some(known) if known.ca == member.ca => {}
-                Some(known) => unreachable.push(anyhow!(
-                    "{} and {} are different clusters named {}: use --config with those of one mesh",
-                    known.cluster,
-                    member.cluster,
-                    escaped(&member.name)
+                Some(known) => unreachable.push((
+                    name,
+                    anyhow!(
+                        "{} and {} are different clusters named {}: use --config with those of one mesh",
+                        known.cluster,
+                        member.cluster,
+                        escaped(&member.name)
+                    ),
                 )),
             }
         }
         members.sort_by(|a, b| a.name.cmp(&b.name));
-        Self { members, unreachable, own_names }
+        let mut mesh = Self { members, unreachable: Vec::new(), own_names };
+        // It has no admin API.
+        unreachable.retain(|(name, _)| !mesh.cilium_peers().contains(name.as_str()));
+        mesh.unreachable.extend(unreachable.into_iter().map(|(_, error)| error));
+        mesh
+    }
+
+    /// Returns the connected clusters that run Cilium.
+    pub(crate) fn cilium_peers(&self) -> BTreeSet<&str> {
+        self.members.iter().flat_map(|member| &member.cilium_peers).map(String::as_str).collect()
     }
 
     /// Returns the name that a cluster calls itself. `given` may be its name in the configuration.

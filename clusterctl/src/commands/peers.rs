@@ -52,7 +52,7 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
     let tone = if peer.state == "synced" { Tone::Good } else { Tone::Bad };
     vec![
         escaped(&cluster.cluster),
-        escaped(&peer.name),
+        escaped(&peer.name) + if peer.is_cilium { " (Cilium)" } else { "" },
         tone.paint(escaped(&peer.state)),
         if peer.revision == 0 { "-".to_owned() } else { lag },
         if peer.revision == 0 { "never".to_owned() } else { ago(peer.heard_millis_ago) },

@@ -3,7 +3,7 @@
 mod links;
 mod traffic;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use clap::Args;
@@ -219,6 +219,14 @@ fn problems(answers: &Answers) -> String {
         lines.push(format!("{} no problems found{checked}{}", Mark::Good, next_step(&answers.clusters)));
     }
     lines.extend(warnings);
+    let peers = answers.clusters.iter().flat_map(|cluster| &cluster.peers);
+    let with_cilium: BTreeSet<_> =
+        peers.filter(|peer| peer.is_cilium).map(|peer| escaped(&peer.name)).collect();
+    lines.extend(with_cilium.iter().map(|name| {
+        format!(
+            "  cluster {name} runs Cilium; only `cilium clustermesh status` shows its side of the connection"
+        )
+    }));
     lines.join("\n")
 }
 

@@ -52,6 +52,7 @@ fn snapshot() -> StatusSnapshot {
         node_addresses: vec![],
         unconfirmed_until: None,
         flow_relays: Vec::new(),
+        is_cilium: false,
     };
     let mut state = PeerState::new();
     state.phase = Phase::Synced;

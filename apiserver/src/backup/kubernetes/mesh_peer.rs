@@ -95,6 +95,9 @@ pub struct PeerConnection {
     /// Whether the traffic with the peer's nodes is encrypted: `on`, or `prepared` during a switch. Missing if it is not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<String>,
+    /// Whether the peer runs Cilium.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cilium: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -161,6 +164,7 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
                 node_addresses: peer.node_addresses.iter().map(ToString::to_string).collect(),
                 unconfirmed_until: peer.unconfirmed_until,
                 flow_relays: peer.flow_relays,
+                cilium: peer.is_cilium,
                 encryption: (peer.encryption != EncryptionMode::Off)
                     .then(|| peer.encryption.name().to_owned()),
             });
@@ -197,6 +201,7 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
                 .collect::<Result<_, _>>()?,
             unconfirmed_until: connection.unconfirmed_until,
             flow_relays: connection.flow_relays,
+            is_cilium: connection.cilium,
             encryption: (connection.encryption).map_or(EncryptionMode::Off, |name| {
                 EncryptionMode::from_name(&name).unwrap_or(EncryptionMode::On)
             }),
@@ -241,6 +246,7 @@ mod tests {
             node_addresses: vec!["fd30:2::1".parse().unwrap()],
             unconfirmed_until: None,
             flow_relays: vec!["https://192.0.2.2:4245".to_owned()],
+            is_cilium: false,
             encryption: EncryptionMode::On,
         };
         let text = |value| String::from_utf8(value).unwrap();

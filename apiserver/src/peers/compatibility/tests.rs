@@ -72,6 +72,7 @@ fn nice(ca: &Certificate) -> (ClusterName, Peer) {
         node_addresses: vec!["172.30.3.1".parse().unwrap()],
         unconfirmed_until: None,
         flow_relays: Vec::new(),
+        is_cilium: false,
     };
     (cluster("nice"), peer)
 }

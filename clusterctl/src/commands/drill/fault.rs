@@ -345,7 +345,8 @@ impl DrillFault {
             }
             Self::Backends { cluster, .. } | Self::RemovedBackends { cluster } => {
                 let mut injecting = peers_of(cluster);
-                injecting.push(cluster.clone());
+                injecting
+                    .extend(clusters.iter().any(|known| known.name == *cluster).then(|| cluster.clone()));
                 let effect = match self {
                     Self::Backends { delay: Some(delay), .. } => Disturbance::Delay(*delay).effect(false),
                     Self::Backends { .. } => Effect { refuse: true, ..Effect::default() },

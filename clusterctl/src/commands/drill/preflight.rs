@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, bail};
 use landbridge_api::admin::{DrainRequest, GetStatusRequest, GetStatusResponse, ServiceStatus};
 use landbridge_kvstore_schema::IpPrefix;
-use landbridge_output::escaped;
+use landbridge_output::{Mark, eprintln, escaped};
 use tonic::Code;
 
 use super::fault::{DrillFault, Known, Place, Where};
@@ -56,7 +56,13 @@ impl Plan {
         }
         fault.rename(|name| mesh.own_name(name));
         let known: Vec<_> = mesh.members.iter().map(known).collect();
-        check_names(&fault, &known)?;
+        check_names(&fault, &known, &mesh.cilium_peers())?;
+        for peer in mesh.cilium_peers().into_iter().map(escaped) {
+            eprintln!(
+                "{} cluster {peer} runs Cilium: it injects no fault, and its clients are neither checked nor measured",
+                Mark::Warning
+            );
+        }
         let faults = fault.injections(fault_id, service, &known)?;
         let injecting = faults.keys().cloned().collect();
         let from_cluster = from.map(|from| mesh.own_name(&from.cluster));
@@ -96,9 +102,10 @@ fn known(member: &Member) -> Known {
     Known { name: member.name.clone(), peers: member.peers.clone() }
 }
 
-/// Refuses unknown clusters, and those whose peers this program cannot ask to inject the fault.
-fn check_names(fault: &DrillFault, known: &[Known]) -> anyhow::Result<()> {
-    let names: BTreeSet<&str> = known.iter().map(|known| known.name.as_str()).collect();
+/// Refuses unknown clusters, and those with a peer that should inject the fault, but is not configured.
+fn check_names(fault: &DrillFault, known: &[Known], with_cilium: &BTreeSet<&str>) -> anyhow::Result<()> {
+    let names: BTreeSet<&str> =
+        known.iter().map(|known| known.name.as_str()).chain(with_cilium.iter().copied()).collect();
     for cluster in fault.clusters() {
         if !names.contains(cluster) {
             let names: Vec<_> = names.into_iter().map(escaped).collect();
@@ -362,10 +369,12 @@ mod tests {
 
     #[test]
     fn all_peers_have_to_inject_the_fault() {
-        check_names(&fault(cluster("b", None)), &mesh()).unwrap();
-        let unknown = check_names(&fault(cluster("x", None)), &mesh()).unwrap_err().to_string();
+        check_names(&fault(cluster("b", None)), &mesh(), &BTreeSet::new()).unwrap();
+        let unknown =
+            check_names(&fault(cluster("x", None)), &mesh(), &BTreeSet::new()).unwrap_err().to_string();
         assert!(unknown.contains("known are a, b, c"), "{unknown}");
-        let peer = check_names(&fault(cluster("c", None)), &mesh()).unwrap_err().to_string();
+        let peer =
+            check_names(&fault(cluster("c", None)), &mesh(), &BTreeSet::new()).unwrap_err().to_string();
         assert!(peer.contains("connected to d"), "{peer}");
     }
 }

@@ -50,6 +50,11 @@ impl<'a> Clusters<'a> {
 
     /// Finds a cluster by its own name, and opens it.
     pub(super) async fn find(&mut self, name: &str) -> anyhow::Result<&Member> {
+        if self.members.values().any(|member| member.cilium_peers.iter().any(|peer| peer == name)) {
+            bail!(
+                "cluster {name} runs Cilium, so its policies are not known here: see `hubble observe` there"
+            );
+        }
         if !self.members.contains_key(name) && self.open(name).await.is_err() && !self.has_all {
             // Its context has another name.
             self.has_all = true;

@@ -238,6 +238,7 @@ fn json_of_pods_peers_and_reports_is_stable() {
         node_addresses: vec!["172.30.2.1".parse().unwrap()],
         unconfirmed_until: Some(7),
         flow_relays: Vec::new(),
+        is_cilium: false,
     };
     assert_eq!(
         encoded(&peer),

@@ -171,6 +171,7 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
             node_addresses: Vec::new(),
             unconfirmed_until: None,
             flow_relays: Vec::new(),
+            is_cilium: false,
         };
         records.push((Peer::key(name).to_string(), peer.encode()));
     }

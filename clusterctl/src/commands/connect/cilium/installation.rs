@@ -113,6 +113,7 @@ impl Installation {
             peers: self.peers().map(str::to_owned).collect(),
             nodes: self.nodes.iter().map(Node::name_any).collect(),
             tunnel_port: if has_tunnels { tunnel_port } else { 0 },
+            is_cilium: true,
             uses_geneve: protocol == TunnelProtocol::Geneve,
             ..DescribeClusterResponse::default()
         })

@@ -42,6 +42,9 @@ pub struct Peer {
     pub flow_relays: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub encryption: EncryptionMode,
+    /// It runs Cilium, and so neither reads nor writes the records in `landbridge/shared/`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_cilium: bool,
 }
 
 impl LandbridgeRecord for Peer {}
