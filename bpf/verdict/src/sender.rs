@@ -18,7 +18,7 @@ use crate::identity::{Ipcache, cluster_of, is_allocated};
 /// has for the source address instead.
 #[inline(always)]
 #[must_use]
-pub const fn is_placeholder(claimed: u32) -> bool {
+pub const fn is_reserved_by_cilium(claimed: u32) -> bool {
     matches!(claimed, 3..=5 | 8)
 }
 

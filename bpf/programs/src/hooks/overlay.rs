@@ -4,7 +4,7 @@ use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{
     Address, Direction, ForwardTo, Hook, NodeNumber, Reason, Step, TracePoint, identity,
 };
-use landbridge_bpf_verdict::sender::is_placeholder;
+use landbridge_bpf_verdict::sender::is_reserved_by_cilium;
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, icmp_error::IcmpError};
 
 use crate::config::{is_masquerading, is_of_this_node, is_uplink, overlay_interface};
@@ -61,8 +61,11 @@ fn ingress(ctx: &TcContext) -> Outcome {
     }
     let len = ctx.len();
     let generation = generation();
-    let claimed =
-        if is_placeholder(tunnel.identity) { ipcache_entry(&flow.source).identity } else { tunnel.identity };
+    let claimed = if is_reserved_by_cilium(tunnel.identity) {
+        ipcache_entry(&flow.source).identity
+    } else {
+        tunnel.identity
+    };
     check_sender(&flow.source, tunnel_source, claimed).or_drop(IN)?;
     // A node may only send ICMP errors about addresses behind itself.
     if flow.is_error() && ipcache_entry(&flow.origin).node != ipcache_entry(&flow.source).node {

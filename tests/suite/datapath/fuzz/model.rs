@@ -317,8 +317,11 @@ impl Model {
         let (claimed, tunnel_source) = tunnel.ok_or((Reason::INVALID_TUNNEL_KEY, IN))?;
         let flow = read(&arrival.frame).map_err(|reason| (reason, IN))?;
         let mut flow = flow.ok_or((Reason::UNSUPPORTED_PROTOCOL, IN))?;
-        let claimed =
-            if sender::is_placeholder(claimed) { self.ipcache_entry(&flow.source).identity } else { claimed };
+        let claimed = if sender::is_reserved_by_cilium(claimed) {
+            self.ipcache_entry(&flow.source).identity
+        } else {
+            claimed
+        };
         sender::check(&self.tables, &flow.source, &tunnel_source, claimed, self.config.cluster_shift)
             .map_err(|reason| (reason, IN))?;
         if flow.is_error() && self.ipcache_entry(&flow.origin).node != self.ipcache_entry(&flow.source).node {
