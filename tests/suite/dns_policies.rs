@@ -156,6 +156,61 @@ fn a_pod_reaches_the_addresses_of_its_names_and_no_others() {
     scene.expect("nodes a -o wide", "running");
 }
 
+/// The numbers are those of issues in Cilium's repository.
+#[test]
+fn what_users_of_cilium_have_reported_works() {
+    const MORE: &str =
+        "{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {name: more, namespace: shop},
+        spec: {endpointSelector: {matchLabels: {app: client}}, egress: [
+          {toCIDR: [198.18.0.0/24], toPorts: [{ports: [{port: '22'}]}]},
+          {toFQDNs: [{matchName: 62000.s3.example.com.}], toPorts: [{ports: [{port: '22'}]}]}]}}";
+    let Some(scene) = Scene::start("reports") else { return };
+    scene.mesh.a.apply("more.yaml", MORE).unwrap();
+    let names =
+        ["wide.example.com", "cut.example.com", "stray.example.com", "*.s3.example.com", "edge.example.net"];
+    scene
+        .apply(&[&names[..], &["api.example.com", "*._tcp.example.com", "ads.example.com"]].concat(), &names);
+    wait_until("the policies to apply", || {
+        scene.ask("ads") == ADS.to_string() && scene.reaches(bucket(1), 22)
+    });
+
+    // 9755: an answer in fragments. 28427: more than 50 addresses for a name.
+    assert_eq!(scene.ask("wide").split(' ').count(), 100);
+    assert!((61_000..61_100).all(|number| scene.reaches(bucket(number), 443)));
+    // 31197: a client uses the addresses of a truncated answer.
+    assert_eq!(scene.ask("cut"), bucket(62_000).to_string());
+    assert!(scene.reaches(bucket(62_000), 443) && !scene.reaches(bucket(62_000), 22));
+    // Two names with different ports share an address.
+    scene.ask("62000.s3");
+    assert!(scene.reaches(bucket(62_000), 443) && scene.reaches(bucket(62_000), 22));
+    // 41873: a rule for a CIDR covers the address, too.
+    assert!(!scene.reaches(bucket(1), 443));
+    scene.ask("1.s3");
+    assert!(scene.reaches(bucket(1), 443) && scene.reaches(bucket(1), 22));
+    // 39926: an answer with a record for another name arrives. It teaches nothing.
+    assert_eq!(scene.ask("stray"), bucket(62_001).to_string());
+    assert!(!scene.reaches(bucket(62_001), 443));
+    // 30588, 20191: as in Cilium, a rule for the target of an alias does not count.
+    assert_eq!(scene.ask("api"), API[0].to_string());
+    assert!(!scene.reaches(API[0], 443));
+    // 13938: names of services have underscores.
+    scene.ask("_sip._tcp");
+    scene.expect("observe a --protocol dns --verdict FORWARDED", "DNS Query _sip._tcp.example.com. A");
+    // 25877: many queries on one TCP connection, all sent before the first answer.
+    let mut stream = connect(&scene.client, scene.server, 53).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    for number in 100..300 {
+        let query = query(&format!("{number}.s3.example.com"), true).unwrap();
+        stream.write_all(&[&u16::try_from(query.len()).unwrap().to_be_bytes(), &query[..]].concat()).unwrap();
+    }
+    for _ in 100..300 {
+        let mut len = [0; 2];
+        stream.read_exact(&mut len).unwrap();
+        stream.read_exact(&mut vec![0; u16::from_be_bytes(len).into()]).unwrap();
+    }
+    assert!((100..300).all(|number| scene.reaches(bucket(number), 443)));
+}
+
 #[test]
 fn hubble_shows_queries_and_names() {
     if !met(&[Requirement::Hubble]) {

@@ -6,6 +6,9 @@
 //! | `ads` | [`ADS`] |
 //! | `1.s3`, `2.s3`, … | a different address for each number |
 //! | `big` | 100 addresses, only over TCP |
+//! | `wide` | 100 other addresses, in a UDP message that needs fragments |
+//! | `cut` | one address, in a message that says that it is truncated |
+//! | `stray` | one address, in a record for another name |
 //! | `whoami` | the address of the client |
 
 use std::io::{self, Read as _, Write as _};
@@ -134,17 +137,22 @@ fn answer(query: &[u8], client: IpAddr, is_tcp: bool) -> Option<Vec<u8>> {
         "api" => Some(API.to_vec()),
         "ads" => Some(vec![ADS]),
         "big" => Some((60_000..60_100).map(bucket).collect()),
+        "wide" => Some((61_000..61_100).map(bucket).collect()),
+        "cut" => Some(vec![bucket(62_000)]),
+        "stray" => Some(vec![bucket(62_001)]),
         "whoami" => Some(vec![client]),
         _ => name.strip_suffix(".s3").and_then(|number| Some(vec![bucket(number.parse().ok()?)])),
     };
     let code = if addresses.is_some() { Rcode::NOERROR } else { Rcode::NXDOMAIN };
     let mut answer = MessageBuilder::new_vec().start_answer(query, code).ok()?;
     answer.header_mut().set_ra(true);
-    answer.header_mut().set_tc(name == "big" && !is_tcp);
+    answer.header_mut().set_tc(matches!(name, "big" | "cut") && !is_tcp);
     let mut owner: Name<Vec<u8>> = question.qname().to_string().parse().ok()?;
+    let alias: Name<Vec<u8>> = "edge.example.net".parse().ok()?;
     if name == "api" {
-        let alias: Name<Vec<u8>> = "edge.example.net".parse().ok()?;
         answer.push((&owner, TTL, Cname::new(&alias))).ok()?;
+    }
+    if matches!(name, "api" | "stray") {
         owner = alias;
     }
     for address in addresses.into_iter().flatten().filter(|_| name != "big" || is_tcp) {

@@ -147,6 +147,7 @@ const PARTS: &[Part] = &[
             "dns_policies::floods_and_a_missing_proxy_allow_nothing_more",
             "dns_policies::no_query_is_lost_while_agent_and_proxy_restart",
             "dns_policies::real_resolvers_get_past_denied_search_domains",
+            "dns_policies::what_users_of_cilium_have_reported_works",
         ],
     )
     .with_root(),
