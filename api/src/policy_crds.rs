@@ -12,14 +12,15 @@ pub const POLICY_CRDS: [&str; 3] = [
 /// Says which supported fields Kubernetes removes from objects, because another CRD lacks them. Both are whole objects.
 pub fn lacking_fields(ours: &Value, other: &Value) -> Option<String> {
     const MAX_NAMES: usize = 5;
+    let used = ours["spec"]["versions"][0]["name"].as_str()?;
     let schema = |crd: &Value| {
         let versions = crd["spec"]["versions"].as_array()?;
-        let version = versions.iter().find(|version| version["name"] == "v2" && version["served"] == true)?;
+        let version = versions.iter().find(|version| version["name"] == used && version["served"] == true)?;
         Some(version["schema"]["openAPIV3Schema"].clone())
     };
     let name = ours["metadata"]["name"].as_str().unwrap_or_default();
     let Some(other) = schema(other) else {
-        return Some(format!("CRD {name} does not serve version v2, so its objects are not read"));
+        return Some(format!("CRD {name} does not serve version {used}, so its objects are not read"));
     };
     let mut missing = Vec::new();
     compare(&schema(ours)?, &other, "", &mut missing);

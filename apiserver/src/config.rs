@@ -177,6 +177,17 @@ pub struct ServeArgs {
     #[arg(long, env = "LANDBRIDGE_APISERVER_DIRECT_PEERS", help_heading = "Network")]
     pub direct_peers: bool,
 
+    /// Export the services that have a ServiceExport, and import those of connected clusters
+    #[arg(long, env = "LANDBRIDGE_APISERVER_MCS_API", value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set,
+        help_heading = "Network")]
+    #[expect(clippy::doc_markdown, reason = "it is a help text")]
+    pub mcs_api: bool,
+
+    /// Write endpoint slices with the backends of other clusters, for global services that ask for them
+    #[arg(long, env = "LANDBRIDGE_APISERVER_SYNC_ENDPOINT_SLICES", value_name = "BOOL", default_value_t = true,
+        action = clap::ArgAction::Set, help_heading = "Network")]
+    pub sync_endpoint_slices: bool,
+
     /// Addresses for services of type LoadBalancer, in a network of the nodes, which announce them by ARP and NDP
     /// (repeatable, or separated by commas)
     ///
@@ -425,6 +436,7 @@ pub enum ObjectSource {
 
 /// Validated settings of the apiserver.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent settings")]
 pub struct Config {
     /// Name and ID of the cluster, and the keyspace that it publishes in.
     pub origin: Origin,
@@ -463,6 +475,8 @@ pub struct Config {
     pub encryption: EncryptionMode,
     /// Whether agents may read the stores of peers.
     pub has_direct_peers: bool,
+    pub has_mcs_api: bool,
+    pub syncs_slices: bool,
 }
 
 impl Config {
@@ -487,6 +501,8 @@ impl Config {
             external_ips: self.external_ips.clone(),
             encryption: self.encryption,
             ports: self.ports(),
+            has_mcs_api: self.has_mcs_api,
+            syncs_slices: self.syncs_slices,
         }
     }
 
@@ -572,6 +588,8 @@ impl TryFrom<ServeArgs> for Config {
             identity_labels: LabelFilter::new(args.identity_labels.iter().map(String::as_str))
                 .context("--identity-labels")?,
             has_direct_peers: args.direct_peers,
+            has_mcs_api: args.mcs_api,
+            syncs_slices: args.sync_endpoint_slices,
             encryption: if args.encryption { EncryptionMode::On } else { EncryptionMode::Off },
             external_ips: ExternalIps {
                 is_enabled: args.external_ips,
@@ -730,6 +748,8 @@ mod tests {
             external_ips: true,
             encryption: false,
             direct_peers: false,
+            mcs_api: true,
+            sync_endpoint_slices: true,
             public_url: Vec::new(),
             external_ip_cidr: Vec::new(),
             load_balancer_pool: vec![],

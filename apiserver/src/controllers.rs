@@ -2,10 +2,12 @@
 //!
 //! Only the replica that publishes runs them.
 
+mod imports;
 mod load_balancer_ips;
 mod node_cidrs;
 mod policy_status;
 
+pub use imports::ImportController;
 pub use load_balancer_ips::LoadBalancerAssigner;
 pub use node_cidrs::assign_node_cidrs;
 pub use policy_status::report_service_policies;

@@ -22,6 +22,7 @@ pub mod backup;
 pub mod config;
 
 pub mod controllers;
+
 pub mod peers;
 pub mod publish;
 

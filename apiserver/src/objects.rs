@@ -28,6 +28,8 @@ pub mod pod;
 mod policy;
 pub mod service;
 pub mod service_cidr;
+mod service_export;
+pub mod service_import;
 mod service_policy;
 
 use std::collections::BTreeMap;
@@ -52,6 +54,8 @@ pub use service::{
     TargetPort, TrafficDistribution,
 };
 pub use service_cidr::ServiceCidr;
+pub use service_export::{InvalidExport, ServiceExport};
+pub use service_import::ServiceImport;
 pub use service_policy::{
     FailoverSettings, GlobalServicePolicy, GlobalServicePolicyStatus, PolicyCondition, SelectedBy,
     ServicePolicy,

@@ -14,6 +14,8 @@
 //!   that moves to another owner is replaced, not deleted first.
 //! - Only keys in [`PublisherKeys`] are ever deleted.
 
+mod cilium_peers;
+mod imports;
 mod keys;
 mod lock;
 mod policies;
@@ -26,6 +28,8 @@ mod services;
 mod session;
 mod state;
 
+pub use cilium_peers::CiliumPeers;
+pub use imports::ImportedServices;
 pub use keys::{PublisherKeys, publisher_keys};
 pub(crate) use policies::{labels_of_other_clusters, published_records};
 pub use policies::{normalise, policy_records};

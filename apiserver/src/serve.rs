@@ -32,7 +32,9 @@ use crate::agents::relay::{self, Relay};
 use crate::agents::{AGENT_PORT, AgentConnections};
 use crate::backup::{Backup, BackupState, Copies, Folder, KubernetesObjects, Writers};
 use crate::config::{Config, ObjectSource};
-use crate::controllers::{LoadBalancerAssigner, assign_node_cidrs, report_service_policies};
+use crate::controllers::{
+    ImportController, LoadBalancerAssigner, assign_node_cidrs, report_service_policies,
+};
 use crate::metrics::{ApiserverMetrics, MetricSources};
 use crate::peers::key_files::KeyFiles;
 use crate::peers::shared_keys::SharedKeys;
@@ -617,12 +619,30 @@ impl Publishing {
         let (objects, stop) = (source.objects(), tasks.stop_token());
         let publisher =
             Publisher::spawn(client.clone(), objects, is_available, facts, prune.subscribe(), timing, stop);
-        tasks.spawn_cancellable("requests to prune", follow_prune_requests(client, prune));
+        tasks.spawn_cancellable("requests to prune", follow_prune_requests(client.clone(), prune));
         let (fence, state, pass_seconds) = (publisher.fence(), publisher.state(), publisher.pass_seconds());
         let (without_address, address_problems) = watch::channel(Vec::new());
-        let (is_publisher, problems) =
-            watch_publisher(&mut tasks, state.clone(), source.problems(), address_problems);
+        let (unwritten, import_problems) = watch::channel(Vec::new());
+        let (is_publisher, problems) = watch_publisher(
+            &mut tasks,
+            state.clone(),
+            source.problems(),
+            [address_problems, import_problems],
+        );
         if let Some(kubernetes) = kubernetes {
+            if config.has_mcs_api || config.syncs_slices {
+                let controller = ImportController {
+                    kubernetes: kubernetes.clone(),
+                    store: client,
+                    facts: config.facts(),
+                    objects: source.objects(),
+                    is_publisher: is_publisher.clone(),
+                    problems: unwritten,
+                };
+                tasks.spawn_cancellable("imports", async {
+                    Box::pin(controller.run()).await.map(|never| match never {})
+                });
+            }
             let reported =
                 report_service_policies(kubernetes.clone(), source.objects(), is_publisher.clone());
             tasks.spawn_cancellable("status of GlobalServicePolicies", async {
@@ -658,13 +678,12 @@ impl Publishing {
     }
 }
 
-/// Watches whether this replica holds the publisher lock, and the problems of manifests, load balancer addresses and
-/// publisher.
+/// Watches whether this replica holds the publisher lock, and the problems of manifests, controllers and publisher.
 fn watch_publisher(
     tasks: &mut Tasks,
     mut publisher: watch::Receiver<PublisherState>,
     mut manifest_problems: watch::Receiver<Problems>,
-    mut address_problems: watch::Receiver<Vec<String>>,
+    [mut address_problems, mut import_problems]: [watch::Receiver<Vec<String>>; 2],
 ) -> (watch::Receiver<bool>, watch::Receiver<Vec<String>>) {
     let (is_publisher_sender, is_publisher) = watch::channel(false);
     let (problems_sender, problems) = watch::channel(Vec::new());
@@ -676,12 +695,14 @@ fn watch_publisher(
             });
             let manifests = manifest_problems.borrow_and_update().iter().map(ToString::to_string).collect();
             let addresses = address_problems.borrow_and_update().clone();
-            problems_sender.send_replace([manifests, addresses, state.problems].concat());
+            let imports = import_problems.borrow_and_update().clone();
+            problems_sender.send_replace([manifests, addresses, imports, state.problems].concat());
             let changed = tokio::select! {
                 changed = publisher.changed() => changed,
                 changed = manifest_problems.changed() => changed,
                 // Without a pool, nothing sends any.
                 Ok(()) = address_problems.changed() => Ok(()),
+                Ok(()) = import_problems.changed() => Ok(()),
             };
             if changed.is_err() {
                 // The task that ended is in the same group, which reports its error.

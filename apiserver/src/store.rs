@@ -10,13 +10,16 @@
 //! view of them and keeps no copy of its own.
 
 mod age;
+pub(crate) mod backends;
 pub(crate) mod ca_replacement;
 mod cluster;
 pub mod data_dir;
 pub(crate) mod external;
 mod isolation;
 mod metrics;
+mod peer_exports;
 pub(crate) mod placement;
+mod record_feed;
 mod records;
 pub mod replicas;
 pub mod revocation;
@@ -42,6 +45,9 @@ use landbridge_kvstore_server::{
 };
 use tokio::sync::watch;
 use tokio::time::timeout;
+
+pub(crate) use self::peer_exports::PeerExports;
+pub(crate) use self::record_feed::RecordFeed;
 
 pub use cluster::{Removed, ReplicaOptions, StoreMembers};
 pub use isolation::{ISOLATION, Isolation};

@@ -10,6 +10,12 @@ cluster:
 clustermesh:
   # 255 or 511, the same in every connected cluster. You cannot change it later.
   maxConnectedClusters: 255
+  mcsapi:
+    # Export services with a `ServiceExport`, and import those of connected clusters: docs/multi-cluster-services.md. The apiserver
+    # may then write Services and EndpointSlices
+    enabled: false
+  # Write EndpointSlices with the pods of other clusters, for services with `service.cilium.io/global-sync-endpoint-slices`
+  enableEndpointSliceSynchronization: false
   apiserver:
     service:
       # `NodePort` or `LoadBalancer` lets other clusters reach the store at these addresses, which stay the same if
@@ -221,6 +227,10 @@ apiserver:
   extraEnv: []
   # Of each replica
   resources: {requests: {cpu: 100m, memory: 200Mi}}
+
+sharedCRDs:
+  # Add the CRDs of Cilium's policies and of the MCS API, unless the cluster has them. `helm template` cannot see whether it has
+  enabled: true
 
 # Removes everything from the nodes, before the chart is uninstalled
 cleanup: false

@@ -59,7 +59,42 @@ fn pods_services_and_policies_work_across_clusters() {
     a_policy_denies_one_client_and_allows_the_other(&mesh);
     packets_in_the_tunnel_carry_the_identity(&mesh);
     a_policy_tells_apart_remote_pods_of_one_identity(&mesh);
+    an_import_follows_its_exports_and_drains(&mesh);
     traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
+}
+
+fn an_import_follows_its_exports_and_drains(mesh: &Mesh) {
+    const EXPORT: &str = "{apiVersion: multicluster.x-k8s.io/v1beta1, kind: ServiceExport, metadata: {name: web, namespace: shop}}";
+    let import = || {
+        let services = mesh.status("a").unwrap()["services"].as_array().unwrap().clone();
+        let import = services.iter().find(|service| service["name"] == "web.clusterset")?;
+        Some(SocketAddr::new(import["clusterAddresses"][0].as_str()?.parse().ok()?, 80))
+    };
+    mesh.b.apply("export.yaml", EXPORT).unwrap();
+    let (client, address) = (mesh.a.pod("client-a1").unwrap().host(), wait_until("the import", import));
+    let expect = |clusters: &str| {
+        wait_until(&format!("answers of {clusters}"), || {
+            let requests = mesh.send_requests(client, address, 30).unwrap();
+            requests.failed() == 0 && String::from_iter(requests.clusters()) == clusters
+        });
+    };
+    expect("b");
+    let why = mesh
+        .clusterctl(&["why", "a/shop/client-a1", "web.shop.svc.clusterset.local:80"])
+        .unwrap()
+        .output()
+        .unwrap();
+    assert!(why.status.success(), "{why:?}");
+    mesh.a.apply("export.yaml", EXPORT).unwrap();
+    expect("ab");
+    for (verb, clusters) in [("drain", "a"), ("undrain", "ab")] {
+        let output =
+            mesh.clusterctl(&[verb, "b", "--service", "shop/web.clusterset"]).unwrap().output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        expect(clusters);
+    }
+    mesh.b.apply("export.yaml", "{apiVersion: v1, kind: Namespace, metadata: {name: empty}}").unwrap();
+    expect("a");
 }
 
 /// `ptp` and `host-local` give the pods their addresses, and the network routes them.

@@ -116,6 +116,11 @@ impl Records {
         &self.services
     }
 
+    /// Returns the backends that this cluster has for a service, or for an import.
+    pub(crate) fn service(&self, name: &NamespacedName) -> Option<&RemoteService> {
+        self.services.get(&name.shared_name())
+    }
+
     /// The services with a backend in `ranges`. It looks at backends only if one is near them.
     pub(crate) fn services_with_backends_in(
         &self,

@@ -219,7 +219,7 @@ impl<'a> Services<'a> {
         let with_sizes = services.iter().map(|(name, service)| {
             let frontends = frontends::frontends_of(service).count();
             let remote = self.remote.values().filter(|_| service.global);
-            let remote = remote.filter_map(|records| Some(records.services().get(name)?.backend_count()));
+            let remote = remote.filter_map(|records| Some(records.service(name)?.backend_count()));
             let backends = service.all_backends().count() + remote.sum::<usize>();
             let entries = frontends * (1 + backends) + service.external.source_ranges.len();
             (entries, frontends, (name, service))
@@ -352,7 +352,7 @@ impl<'a> Services<'a> {
         let mut candidates: Vec<_> = local.collect();
         let place = self.place();
         for (cluster, records) in self.remote.iter().filter(|_| service.global) {
-            let Some((id, remote)) = records.id().zip(records.services().get(name)) else { continue };
+            let Some((id, remote)) = records.id().zip(records.service(name)) else { continue };
             clusters.insert(id.get(), member(cluster, [remote.not_ready.into(); 2]));
             for (address, backend) in remote.backends().filter(|_| !self.traffic.is_withdrawn(name, cluster))
             {

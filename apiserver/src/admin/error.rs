@@ -65,7 +65,8 @@ pub enum AdminError {
     #[error("cluster {cluster} has no node {name}; it has {nodes}")]
     NoNode { name: String, cluster: ClusterName, nodes: String },
     #[error(
-        "cluster {cluster} has no global service {name}; its Service needs the annotation service.cilium.io/global"
+        "cluster {cluster} has no global service {name}; its Service needs the annotation service.cilium.io/global, and an \
+         import is named NAMESPACE/NAME.clusterset"
     )]
     NoService { name: NamespacedName, cluster: ClusterName },
     #[error("{name:?} is not the name of a service; use NAMESPACE/NAME")]

@@ -149,7 +149,7 @@ impl AdminContext {
             let key = if cluster == *own {
                 LocalService::key(&name).to_string()
             } else {
-                keyspace.key(&RecordName::Service(name.clone()))
+                keyspace.key(&RecordName::Service(name.shared_name().into_owned()))
             };
             if self.store.get(&key).await?.is_none() {
                 return Err(AdminError::NoService { name, cluster });

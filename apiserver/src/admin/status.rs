@@ -30,7 +30,7 @@ use landbridge_kvstore_schema::{
     NodeReport, ObjectName, Peer, TrafficRecords, Validity, count_backends,
 };
 
-use super::backends::{Backend, Backends};
+use crate::store::backends::{Backend, Backends};
 use landbridge_kvstore_peers::state::PeerState;
 
 /// All inputs of a status response.

@@ -7,7 +7,7 @@ use landbridge_api::trace::trace_server::Trace;
 use landbridge_api::trace::{
     ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, FindRequest, FindResponse, Pod,
 };
-use landbridge_kvstore_schema::{NamespacedName, ObjectName};
+use landbridge_kvstore_schema::{LandbridgeRecord, LocalService, NamespacedName, ObjectName};
 use tonic::{Request, Response, Status};
 
 use super::AdminContext;
@@ -38,13 +38,25 @@ impl Trace for TraceService {
     }
 
     async fn find(&self, request: Request<FindRequest>) -> Result<Response<FindResponse>, Status> {
-        Ok(Response::new(find(&*self.objects()?, &request.get_ref().name)))
+        let name = &request.get_ref().name;
+        let found = self.find_import(name).await?;
+        Ok(Response::new(found.unwrap_or(find(&*self.objects()?, name))))
     }
 }
 
 impl TraceService {
     fn objects(&self) -> Result<Arc<Objects>, AdminError> {
         self.0.objects.borrow().clone().ok_or(AdminError::Starting)
+    }
+
+    /// An import is no object of the source: it exists only as a record.
+    async fn find_import(&self, name: &str) -> Result<Option<FindResponse>, AdminError> {
+        let name = name.parse::<NamespacedName>().ok().filter(|name| name.exported_name().is_some());
+        let Some(key) = name.as_ref().map(LocalService::key) else { return Ok(None) };
+        let Some(record) = self.0.store.get(&key.to_string()).await? else { return Ok(None) };
+        let ports = LocalService::decode(&record.key, &record.value)?.ports;
+        let service_ports = ports.iter().map(|port| port.port.get().into()).collect();
+        Ok(Some(FindResponse { is_service: true, service_ports, ..FindResponse::default() }))
     }
 
     /// Returns a pod that can send packets.

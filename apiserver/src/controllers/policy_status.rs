@@ -12,9 +12,10 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
+use crate::objects::label_keys::IMPORT_LABEL;
 use crate::objects::{
     GlobalServicePolicy, GlobalServicePolicyStatus, LatestObjects, Objects, PolicyCondition, ServicePolicy,
-    Warnings,
+    Warnings, in_namespace,
 };
 
 /// How often the policies are checked.
@@ -75,7 +76,11 @@ fn changed_condition(
         Ok(policy) => {
             let is_used =
                 |service| objects.service_policy(service).is_some_and(|(used, _)| used.name == policy.name);
-            match objects.services.values().filter(|service| is_used(service)).count() {
+            // Each import with a cluster IP has a derived Service.
+            let imports = in_namespace(&objects.services, &policy.name.namespace)
+                .filter_map(|service| service.labels.get(IMPORT_LABEL)?.parse().ok())
+                .filter(|import| policy.names(import));
+            match objects.services.values().filter(|service| is_used(service)).count() + imports.count() {
                 0 => ("True", "NoService", "no global service uses the policy".to_owned()),
                 1 => ("True", ACCEPTED, "1 service uses the policy".to_owned()),
                 count => ("True", ACCEPTED, format!("{count} services use the policy")),

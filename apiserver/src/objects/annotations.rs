@@ -6,6 +6,8 @@
 pub(crate) const GLOBAL: [&str; 2] = ["service.cilium.io/global", "io.cilium/global-service"];
 /// Service: `"false"` keeps the backends of this cluster from other clusters. Its own clients still use theirs.
 pub(crate) const SHARED: [&str; 2] = ["service.cilium.io/shared", "io.cilium/shared-service"];
+/// Service: `"true"` adds the pods of other clusters to the `EndpointSlice` objects of a global service, for DNS and ingress controllers.
+pub(crate) const SYNC_SLICES: &str = "service.cilium.io/global-sync-endpoint-slices";
 /// Service: `local` or `remote` prefers the backends of the client's cluster, or those of the others. Default: `none`.
 pub(crate) const AFFINITY: [&str; 2] = ["service.cilium.io/affinity", "io.cilium/service-affinity"];
 /// Service: how a backend is selected, `random` (the default), `round-robin` or `maglev`.

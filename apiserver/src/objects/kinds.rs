@@ -16,7 +16,7 @@ use self::Found::{Always, InManifests, InNewerApi, WithCrd};
 use self::Scope::{Cluster, Namespaced};
 use super::{
     CidrGroup, EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId, ObjectMap, Pod,
-    PolicyName, Service, ServiceCidr, ServicePolicy, Warnings,
+    PolicyName, Service, ServiceCidr, ServiceExport, ServicePolicy, Warnings,
 };
 
 /// Generates [`Kind`], [`Object`] and [`Objects`] from the table.
@@ -72,6 +72,8 @@ macro_rules! kinds {
             /// `false` while a part of the source is unreadable and its earlier content is unknown. Then a missing
             /// object may still exist, and its records must not be deleted.
             pub is_complete: bool,
+            /// `false` while the exports of a connected cluster are unknown. A missing import then keeps its addresses.
+            pub has_all_imports: bool,
             /// Whether a Kubernetes control plane has assigned cluster IPs, node ports, pod CIDRs and endpoint
             /// slices. Otherwise, [`control_plane`](super::control_plane) does.
             pub has_control_plane: bool,
@@ -85,6 +87,7 @@ macro_rules! kinds {
             fn default() -> Self {
                 Self {
                     is_complete: true,
+                    has_all_imports: true,
                     has_control_plane: false,
                     unreadable_policies: [].into(),
                     $($map: ObjectMap::new(),)+
@@ -176,6 +179,10 @@ kinds! {
     }
     cidr_groups: ObjectName => CidrGroup(CidrGroup) {
         CiliumCidrGroup: "cilium.io/v2", "CiliumCIDRGroup", "ciliumcidrgroups", Cluster, WithCrd, untyped CidrGroup::from_kubernetes;
+    }
+    service_exports: NamespacedName => ServiceExport(ServiceExport) {
+        ServiceExport: "multicluster.x-k8s.io/v1beta1", "ServiceExport", "serviceexports", Namespaced, WithCrd,
+            untyped ServiceExport::from_kubernetes;
     }
     service_policies: NamespacedName => ServicePolicy(ServicePolicy) {
         GlobalServicePolicy: "landbridge.io/v1alpha1", "GlobalServicePolicy", "globalservicepolicies", Namespaced, WithCrd,

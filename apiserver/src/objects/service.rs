@@ -12,13 +12,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
 use landbridge_kvstore_schema::{
-    Affinity, ExternalAccess, LoadBalancing, NamespacedName, Protocol, TrafficPolicy,
+    Affinity, ExportedService, ExternalAccess, LoadBalancing, NamespacedName, Protocol, ServiceProperties,
+    TrafficPolicy,
 };
 
 use super::service_policy::FailoverSettings;
 pub use load_balancer::{AddressCondition, LoadBalancer};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent fields of the object")]
 pub struct Service {
     pub name: NamespacedName,
     pub labels: BTreeMap<String, String>,
@@ -50,6 +52,12 @@ pub struct Service {
     pub load_balancers: Vec<String>,
     /// `None` unless the service needs a load balancer, or has given one up.
     pub load_balancer: Option<Box<LoadBalancer>>,
+    /// Whether Kubernetes gets endpoint slices with the backends of other clusters.
+    pub syncs_slices: bool,
+    /// What an export of it says. The IP families are those of `spec.ipFamilies`.
+    pub properties: Box<ServiceProperties>,
+    /// For an import: the export by this cluster.
+    pub export: Option<Box<ExportedService>>,
 }
 
 impl Service {

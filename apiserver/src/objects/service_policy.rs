@@ -32,15 +32,20 @@ pub enum SelectedBy {
 }
 
 impl ServicePolicy {
-    /// Returns how the policy selects a service of its namespace; `None` if it does not. Without names and labels, it selects
-    /// the service with its own name.
+    /// Returns how the policy selects a service of its namespace; `None` if it does not.
     pub fn selects(&self, service: &Service) -> Option<SelectedBy> {
-        let name = &service.name.name;
-        let is_for_its_name = self.services.is_empty() && self.selector.is_none();
-        if self.services.contains(name) || is_for_its_name && self.name.name == *name {
+        if self.names(&service.name.name)
+            || service.name.exported_name().is_some_and(|exported| self.names(&exported.name))
+        {
             return Some(SelectedBy::Name);
         }
         self.selector.as_ref()?.matches(&service.labels).then_some(SelectedBy::Labels)
+    }
+
+    /// Whether it selects the service and the import with this name. Without names and labels, its own name counts.
+    pub fn names(&self, name: &ObjectName) -> bool {
+        self.services.contains(name)
+            || self.services.is_empty() && self.selector.is_none() && self.name.name == *name
     }
 }
 

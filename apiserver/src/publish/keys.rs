@@ -96,7 +96,7 @@ pub(super) fn in_order(mut upserts: Vec<(String, Vec<u8>)>, mut stale: Vec<Strin
 /// Allocations come first, then policies, before the pods that they protect. Then records that others refer
 /// to, and the records that refer to them.
 fn rank(key: &str) -> usize {
-    const ORDER: [&str; 11] = [
+    const ORDER: [&str; 13] = [
         "landbridge/config/",
         "landbridge/local/policies/",
         "landbridge/local/state/identities/",
@@ -105,6 +105,8 @@ fn rank(key: &str) -> usize {
         "landbridge/local/state/ip/",
         "cilium/state/ip/",
         "cilium/state/services/",
+        "cilium/state/endpointslices/",
+        "cilium/state/serviceexports/",
         "landbridge/local/pods/",
         "landbridge/",
         "cilium/cluster-config/",

@@ -22,13 +22,14 @@ use std::time::SystemTime;
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    IpOrPrefix, Keyspace, Labels, LandbridgeRecord, LocalPod, LocalService, NamespacedName, NodeKeys,
-    NumericIdentity, ObjectName, Origin, Policy, RecordName,
+    ClusterEndpointSlice, IpOrPrefix, Keyspace, Kind, Labels, LandbridgeRecord, LocalPod, LocalService,
+    NamespacedName, NodeKeys, NumericIdentity, ObjectName, Origin, Policy, RecordName,
 };
 
 use self::address_owners::AddressOwners;
 use self::affected::affected;
 use self::stored_records::StoredRecords;
+use super::cilium_peers::CiliumPeers;
 use super::keys::{ProtectedRecords, in_order};
 use super::policies::{isolating_record, labels_besides_identities, policy_records, published_records};
 use super::records::{
@@ -80,6 +81,9 @@ pub struct Publication {
     node_keys: BTreeMap<ObjectName, NodeKeys>,
     /// Endpoint slices by service.
     slices: BTreeMap<NamespacedName, BTreeMap<ObjectName, Arc<EndpointSlice>>>,
+    cilium: CiliumPeers,
+    /// The keys of the endpoint slices that are published for each service.
+    slice_keys: BTreeMap<NamespacedName, Vec<String>>,
     stored: StoredRecords,
     /// Whether all records must be compared with the store.
     compares_all: bool,
@@ -108,6 +112,8 @@ impl Publication {
             labels_for_peers: BTreeSet::new(),
             node_keys: BTreeMap::new(),
             slices: BTreeMap::new(),
+            cilium: CiliumPeers::default(),
+            slice_keys: BTreeMap::new(),
             stored: StoredRecords::new(hashes),
             compares_all: true,
             affected: BTreeSet::new(),
@@ -162,6 +168,14 @@ impl Publication {
         self.compares_all = true;
     }
 
+    pub fn set_cilium_peers(&mut self, cilium: CiliumPeers) {
+        if cilium != self.cilium {
+            self.compares_all |= cilium.exist != self.cilium.exist;
+            self.affected.extend(self.objects.services.keys().cloned().map(Subject::Service));
+            self.cilium = cilium;
+        }
+    }
+
     /// Sets the current objects, which must be complete.
     pub fn set_objects(&mut self, objects: Objects, allocations: Allocations) {
         let protected = ProtectedRecords::of(&objects);
@@ -207,6 +221,9 @@ impl Publication {
         for subject in affected(&before, &self.objects) {
             if let Subject::Pod(name) = &subject {
                 self.update_pod(&before, name);
+            }
+            if let Subject::Service(name) = &subject {
+                self.earlier_keys.extend(self.slice_keys.remove(name).unwrap_or_default());
             }
             self.earlier_keys.extend(self.keys(&subject, &before));
             if !self.compares_all {
@@ -313,7 +330,9 @@ impl Publication {
                 vec![key(&RecordName::Node(name.clone())), NodeKeys::key(name).to_string()]
             }
             Subject::Service(name) if objects.services.contains_key(name) => {
-                vec![LocalService::key(name).to_string(), key(&RecordName::Service(name.clone()))]
+                let shared = RecordName::Service(name.shared_name().into_owned());
+                let shared = name.exported_name().map(RecordName::ServiceExport).into_iter().chain([shared]);
+                shared.map(|name| key(&name)).chain([LocalService::key(name).to_string()]).collect()
             }
             // `set_objects` knows the earlier allocations and wanted labels.
             Subject::Allocations | Subject::WantedLabels | Subject::Node(_) | Subject::Service(_) => {
@@ -361,7 +380,7 @@ impl Publication {
 
     /// Returns the records that do not depend on subjects, and differ from the store.
     fn changed_cluster_records(&mut self, now: SystemTime) -> Vec<(String, Vec<u8>)> {
-        let records = cluster_records(&self.facts, &self.objects);
+        let records = cluster_records(&self.facts, &self.objects, self.cilium.exist);
         let mut changed: Vec<_> = records.filter(|(key, value)| self.stored.update(key, value)).collect();
         for (key, value) in canaries(&self.facts, now) {
             // An existing canary keeps its value. A new one would say that all records are there.
@@ -422,6 +441,17 @@ impl Publication {
             && self.objects.nodes.contains_key(name)
         {
             self.stored.confirm(&NodeKeys::key(name).to_string());
+        }
+        if let Subject::Service(name) = &subject {
+            let prefix = self.facts.origin.keyspace.watch_prefix(Kind::EndpointSlices);
+            let keys: Vec<_> = records
+                .iter()
+                .map(|(key, _)| key)
+                .filter(|key| prefix.contains(key.as_bytes()))
+                .cloned()
+                .collect();
+            self.earlier_keys.extend(self.slice_keys.remove(name).unwrap_or_default());
+            self.slice_keys.extend((!keys.is_empty()).then(|| (name.clone(), keys)));
         }
         for (key, value) in records {
             if value.len() > MAX_RECORD_BYTES {
@@ -533,7 +563,11 @@ impl Publication {
         if service.cluster_ips == ClusterIps::EXTERNAL_NAME {
             return;
         }
-        let slices = self.slices.get(name).into_iter().flat_map(BTreeMap::values);
+        let slices = self
+            .slices
+            .get(service.export.as_ref().map_or(name, |export| &export.name))
+            .into_iter()
+            .flat_map(BTreeMap::values);
         let policy = self.objects.service_policy(service);
         let settings = policy.map(|(policy, _)| &policy.failover);
         let served = ServiceBackends::new(service, settings, slices.map(Arc::as_ref));
@@ -547,9 +581,19 @@ impl Publication {
                  them select it"
             ));
         }
-        if let Some(exported) = served.exported().filter(|_| self.objects.is_global(&name.namespace)) {
+        if let Some(exported) =
+            served.exported(&self.cilium).filter(|_| self.objects.is_global(&name.namespace))
+        {
             let origin = &self.facts.origin;
             records.add(origin.keyspace.key(&exported.record_name()), exported.encode(origin));
+            if self.cilium.exist {
+                for slice in ClusterEndpointSlice::split(&exported, &origin.keyspace.cluster) {
+                    records.add(origin.keyspace.key(&slice.record_name()), slice.encode(origin));
+                }
+            }
+            if let Some(export) = &service.export {
+                records.add(origin.keyspace.key(&export.record_name()), export.encode(&origin.keyspace));
+            }
         }
     }
 

@@ -54,7 +54,9 @@ impl PublishedNames {
         [
             Removal { are_nodes: true, ..count(&self.nodes, |name| nodes.contains(name.as_str())) },
             count(&self.pods, |name| objects.pods.contains_key(name)),
-            count(&self.services, |name| objects.services.contains_key(name)),
+            count(&self.services, |name| {
+                name.exported_name().is_some() || objects.services.contains_key(name)
+            }),
             count(&self.policies, |name| policies.contains(name)),
         ]
     }

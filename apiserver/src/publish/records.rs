@@ -36,6 +36,10 @@ pub struct ClusterFacts {
     pub encryption: EncryptionMode,
     /// The ports at which nodes call apiservers.
     pub ports: BTreeSet<u16>,
+    /// Whether services are exported and imported.
+    pub has_mcs_api: bool,
+    /// Whether Kubernetes may get the backends of other clusters for global services.
+    pub syncs_slices: bool,
 }
 
 /// Largest record. The store refuses requests of more than 1.5 MiB, as etcd does.
@@ -140,6 +144,7 @@ impl Records {
 pub(super) fn cluster_records(
     facts: &ClusterFacts,
     objects: &Objects,
+    has_slices: bool,
 ) -> impl Iterator<Item = (String, Vec<u8>)> {
     let Origin { keyspace, cluster_id } = &facts.origin;
     let config = ClusterConfig {
@@ -148,9 +153,12 @@ pub(super) fn cluster_records(
             synced_canaries: true,
             cached: false,
             max_connected_clusters: cluster_id.max_clusters().get().into(),
-            // Also with `false`, Cilium would wait for the marker of service exports.
-            service_exports_enabled: None,
-            endpoint_slices_export_mode: EndpointSlicesExportMode::ServicesOnly,
+            service_exports_enabled: facts.has_mcs_api.then_some(true),
+            endpoint_slices_export_mode: if has_slices {
+                EndpointSlicesExportMode::ServicesAndEndpointSlices
+            } else {
+                EndpointSlicesExportMode::ServicesOnly
+            },
             encryption: ClusterEncryption::new(facts.encryption, &facts.cidrs.pods),
         },
     };
@@ -182,10 +190,7 @@ fn cluster_ip_records<A: Family>(
     addresses.iter().map(|(name, address)| (service_address_key::<A>(name), address.to_string()))
 }
 
-/// Published kinds of records. Each has a canary.
-const KINDS: [Kind; 4] = [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services];
-
 /// Returns the canaries. Write them after all records. Only their keys matter.
 pub(super) fn canaries(facts: &ClusterFacts, now: SystemTime) -> impl Iterator<Item = (String, Vec<u8>)> {
-    KINDS.into_iter().map(move |kind| (facts.origin.keyspace.canary(kind), rfc3339(now).into_bytes()))
+    Kind::ALL.into_iter().map(move |kind| (facts.origin.keyspace.canary(kind), rfc3339(now).into_bytes()))
 }

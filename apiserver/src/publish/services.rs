@@ -9,6 +9,7 @@ use landbridge_kvstore_schema::{
     LocalService, Protocol, ServicePort, Zone, count_backends,
 };
 
+use super::cilium_peers::CiliumPeers;
 use super::records::ClusterFacts;
 use crate::objects::addresses::ExternalIps;
 use crate::objects::{Endpoint, EndpointSlice, FailoverSettings, Service};
@@ -41,14 +42,16 @@ impl<'a> ServiceBackends<'a> {
         }
         let mut served = Self { service, balance, backends: BTreeMap::new() };
         let is_headless = service.cluster_ips.is_headless();
-        slices.filter(|slice| is_headless || !slice.is_headless).for_each(|slice| served.add(slice));
+        slices
+            .filter(|slice| is_headless || !slice.is_headless || service.export.is_some())
+            .for_each(|slice| served.add(slice));
         served
     }
 
     /// Adds the endpoints of a slice.
     fn add(&mut self, slice: &EndpointSlice) {
-        let ports = slice.ports.iter().map(|(name, (protocol, port))| {
-            (name.clone(), LocalBackendPort { protocol: *protocol, port: *port })
+        let ports = slice.ports.iter().filter_map(|(name, (protocol, port))| {
+            Some((self.port_name(name)?.to_owned(), LocalBackendPort { protocol: *protocol, port: *port }))
         });
         let ports: BTreeMap<_, _> = ports.collect();
         for endpoint in &slice.endpoints {
@@ -61,6 +64,15 @@ impl<'a> ServiceBackends<'a> {
                 }
             }
         }
+    }
+
+    /// Returns the name that a port of a slice has in the service. An import lacks a port that has lost a conflict.
+    fn port_name<'s>(&'s self, name: &'s str) -> Option<&'s str> {
+        let Some(export) = &self.service.export else { return Some(name) };
+        let own = export.properties.ports.iter().find(|port| port.name == name)?;
+        let merged =
+            self.service.ports.iter().find(|port| (port.protocol, port.port) == (own.protocol, own.port))?;
+        Some(&merged.name)
     }
 
     /// Returns the addresses that the service has only because of its `externalIPs`.
@@ -138,7 +150,7 @@ impl<'a> ServiceBackends<'a> {
     }
 
     /// Returns the record for other clusters, if the service is shared.
-    pub(super) fn exported(&self) -> Option<ClusterService> {
+    pub(super) fn exported(&self, cilium: &CiliumPeers) -> Option<ClusterService> {
         if !(self.service.global && self.service.shared) {
             return None;
         }
@@ -157,10 +169,13 @@ impl<'a> ServiceBackends<'a> {
         let backends = self.backends.iter().filter_map(|(address, found)| {
             Some((*address, exported(found, |name| ready.contains(&(address.is_ipv4(), name)))?))
         });
+        let backends: BTreeMap<_, _> = backends.collect();
+        let nodes = backends.keys().map(|address| (*address, self.backends[address][0].local.node.as_ref()));
         Some(ClusterService {
-            name: self.service.name.clone(),
+            name: self.service.name.shared_name().into_owned(),
+            withheld: cilium.withheld(&self.service.name, nodes),
             frontends: self.service.cluster_ips.given().map(|address| (address, ports.clone())).collect(),
-            backends: backends.collect(),
+            backends,
             labels: self.service.labels.clone(),
             selector: self.service.selector.clone(),
             not_ready: self.not_ready(),
@@ -204,7 +219,13 @@ impl<'a> ServiceBackends<'a> {
         let refused = refused.map(|(address, reason)| {
             format!("service {name} ignores its external IP {address}, because {reason}")
         });
-        [self.sctp_problem(), self.port_name_problem(), failover, refused].into_iter().flatten()
+        let slices = (self.service.syncs_slices && !facts.syncs_slices).then(|| {
+            format!(
+                "service {name} ignores global-sync-endpoint-slices; an administrator can set \
+                 clustermesh.enableEndpointSliceSynchronization, or --sync-endpoint-slices"
+            )
+        });
+        [slices, self.sctp_problem(), self.port_name_problem(), failover, refused].into_iter().flatten()
     }
 
     /// Describes a port without backends, if endpoints have a port that the service does not have.

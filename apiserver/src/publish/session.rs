@@ -19,6 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
+use super::cilium_peers::CiliumWatch;
+use super::imports::ImportedServices;
 use super::keys::publisher_keys;
 use super::publication::Publication;
 use super::published_names::PublishedNames;
@@ -28,6 +30,7 @@ use super::state::PublisherState;
 use crate::objects::control_plane::{Allocations, complete};
 use crate::objects::{LatestObjects, Objects};
 use crate::source::brake::{Brake, HOLD_TIME};
+use crate::store::PeerExports;
 
 /// Key that each publisher writes when it has compared all records with the objects.
 pub(crate) fn published_key() -> String {
@@ -38,8 +41,8 @@ pub(crate) fn published_key() -> String {
 const HEARTBEAT_TTL: Duration = Duration::from_mins(2);
 /// How often the end of a delay is checked.
 const HOLD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Shortest time between two passes for the keys of nodes.
-const KEYS_INTERVAL: Duration = Duration::from_millis(100);
+/// Shortest time between two passes for the keys of nodes, or for records of peers.
+const PASS_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of identities that are created in parallel.
 const MAX_PARALLEL_CREATIONS: usize = 64;
 
@@ -50,6 +53,7 @@ pub(super) struct Session<'a> {
     timing: Timing,
     state: &'a watch::Sender<PublisherState>,
     publication: Publication,
+    imports: ImportedServices,
     allocations: Allocations,
     /// Why some pods have no identity.
     exhausted: Option<String>,
@@ -65,8 +69,19 @@ impl<'a> Session<'a> {
         state: &'a watch::Sender<PublisherState>,
     ) -> Self {
         let publication = Publication::new(facts.clone(), RandomState::new());
-        let allocations = Allocations::default();
-        Self { client, objects, facts, timing, state, publication, allocations, exhausted: None, revision: 0 }
+        let (imports, allocations) = Default::default();
+        Self {
+            client,
+            objects,
+            facts,
+            timing,
+            state,
+            publication,
+            imports,
+            allocations,
+            exhausted: None,
+            revision: 0,
+        }
     }
 
     /// Publishes until a request fails.
@@ -89,6 +104,9 @@ impl<'a> Session<'a> {
         let (mut may_want_others, mut next_labels) = (false, tokio::time::Instant::now());
         let mut node_keys = self.client.feed(NodeKeys::prefix().as_str());
         let (mut has_new_keys, mut next_keys) = (false, tokio::time::Instant::now());
+        let (mut mesh, mut cilium) =
+            tokio::join!(PeerExports::open(self.client), CiliumWatch::open(self.client));
+        let (mut has_mesh_changed, mut next_mesh) = (false, tokio::time::Instant::now());
         let heartbeat = self.client.keep_lease(HEARTBEAT_TTL).await?;
         self.write_heartbeat(&heartbeat).await?;
         let published = PublishedNames::of(&self.facts.origin.keyspace, &found);
@@ -104,7 +122,8 @@ impl<'a> Session<'a> {
         loop {
             self.wait_for_plausible_objects(&mut earlier, prune, &heartbeat).await?;
             let started = Instant::now();
-            self.reconcile(SystemTime::now()).await?;
+            self.publication.set_cilium_peers(cilium.read(self.client, &mesh).await);
+            self.reconcile(&mut mesh, SystemTime::now()).await?;
             if !is_announced && self.state.borrow().synced {
                 self.client.put(&published_key(), rfc3339(SystemTime::now()), None).await?;
                 is_announced = true;
@@ -125,7 +144,13 @@ impl<'a> Session<'a> {
                         _ => false,
                     },
                     () = sleep_until(next_keys), if has_new_keys => {
-                        (has_new_keys, next_keys) = (false, tokio::time::Instant::now() + KEYS_INTERVAL);
+                        (has_new_keys, next_keys) = (false, tokio::time::Instant::now() + PASS_INTERVAL);
+                        break;
+                    }
+                    () = mesh.changed() => has_mesh_changed = true,
+                    () = cilium.changed() => has_mesh_changed = true,
+                    () = sleep_until(next_mesh), if has_mesh_changed => {
+                        (has_mesh_changed, next_mesh) = (false, tokio::time::Instant::now() + PASS_INTERVAL);
                         break;
                     }
                     Some(event) = wanted_labels.next() => {
@@ -257,13 +282,15 @@ impl<'a> Session<'a> {
         Some((number, identity.ok()?.labels().clone()))
     }
 
-    async fn reconcile(&mut self, now: SystemTime) -> Result<(), ClientError> {
+    async fn reconcile(&mut self, mesh: &mut PeerExports, now: SystemTime) -> Result<(), ClientError> {
         let Some(declared) = self.objects.borrow_and_update().clone() else {
             return Ok(()); // the source could not read them yet
         };
+        let declared = self.imports.add_to(&declared, self.facts, mesh.exports());
         let (objects, allocations, mut problems) = if declared.has_control_plane {
-            (Objects::clone(&declared), Allocations::default(), Vec::new())
+            (declared, Allocations::default(), Vec::new())
         } else {
+            let declared = Objects { has_all_imports: mesh.is_complete(), ..declared };
             let completed = complete(&declared, &self.allocations, &self.facts.cidrs);
             (completed.objects, completed.allocations, completed.problems)
         };
@@ -281,7 +308,7 @@ impl<'a> Session<'a> {
             debug!(writes = count, revision = self.revision, "published");
         }
 
-        problems.extend(self.exhausted.clone());
+        problems.extend(self.exhausted.iter().chain(&self.imports.problems).cloned());
         problems.extend(self.publication.problems().cloned());
         let revision = self.revision;
         self.state.send_if_modified(|state| {

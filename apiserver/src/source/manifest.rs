@@ -159,10 +159,12 @@ impl DeclaredObject<'_> {
         if group(version) != group(api_version) {
             return Ok(None); // a kind of another project with the same name
         }
-        // Cilium has changed only the name of the version.
-        if version != api_version
-            && (known, api_version.as_str()) != (Kind::CiliumCidrGroup, "cilium.io/v2alpha1")
-        {
+        // They differ only in the name of the version.
+        let earlier = [
+            (Kind::CiliumCidrGroup, "cilium.io/v2alpha1"),
+            (Kind::ServiceExport, "multicluster.x-k8s.io/v1alpha1"),
+        ];
+        if version != api_version && !earlier.contains(&(known, api_version.as_str())) {
             let message = format!("unsupported version {api_version} of {kind}, use {version}");
             return Err(ManifestError { position: None, message });
         }

@@ -3,6 +3,7 @@
 mod control_plane;
 mod golden;
 mod identities;
+mod imports;
 mod load_balancer_ips;
 mod maps;
 mod policies;

@@ -14,7 +14,7 @@ mod migrate;
 mod node_checks;
 mod objects;
 mod preflight;
-mod rollout;
+pub(super) mod rollout;
 mod template;
 mod uninstall;
 mod values;
@@ -241,7 +241,9 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         refuse(&node_checks::problems(&client, &facts, &objects, deadline).await?)?;
     }
     let rollout = Rollout { client: &client, namespace, dry_run: settings.dry_run, deadline };
-    rollout.apply_policy_crds().await?;
+    if rendered.shared_crds.enabled {
+        rollout.apply_shared_crds().await?;
+    }
     rollout.apply(&objects, rendered.apiserver.replicas, &others).await?;
     rollout.delete_former(&objects, facts.installed.as_ref()).await?;
     if settings.dry_run {
@@ -307,10 +309,10 @@ struct Rollout<'a> {
 }
 
 impl Rollout<'_> {
-    /// Applies the CRDs of Cilium's kinds, unless the cluster has other ones. `uninstall` leaves them, with all policies.
-    async fn apply_policy_crds(&self) -> anyhow::Result<()> {
+    /// Applies the CRDs of Cilium and the MCS API, unless the cluster has other ones. `uninstall` leaves them, with their objects.
+    async fn apply_shared_crds(&self) -> anyhow::Result<()> {
         const PART_OF: &str = "app.kubernetes.io/part-of";
-        for text in POLICY_CRDS {
+        for text in POLICY_CRDS.into_iter().chain(chart::MCS_CRDS) {
             let ours = chart::parse(text)?;
             let found = objects::get(self.client, &ours).await?;
             let Some(other) = found.filter(|found| found.labels().get(PART_OF) != ours.labels().get(PART_OF))

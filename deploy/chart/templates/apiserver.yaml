@@ -41,6 +41,17 @@ rules:
     verbs: [get]
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies], verbs: [list, watch]}
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies/status], verbs: [patch]}
+  - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports], verbs: [list, watch]}
+  {{- if .Values.clustermesh.mcsapi.enabled }}
+  # Imports, and the Services that hold their addresses
+  - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports], verbs: [get]}
+  - {apiGroups: [multicluster.x-k8s.io], resources: [serviceimports], verbs: [list, create, patch, delete]}
+  - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports/status, serviceimports/status], verbs: [patch]}
+  - {apiGroups: [""], resources: [services], verbs: [create, patch, delete]}
+  {{- end }}
+  {{- if or .Values.clustermesh.mcsapi.enabled .Values.clustermesh.enableEndpointSliceSynchronization }}
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [create, patch, delete]}
+  {{- end }}
   # The nodes of other replicas; ranges of nodes that have none, in an annotation
   - {apiGroups: [""], resources: [nodes], verbs: [get, patch]}
   # Their condition NetworkUnavailable
@@ -64,6 +75,24 @@ metadata:
   labels: {app.kubernetes.io/part-of: landbridge}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: landbridge-apiserver}
 subjects: [{kind: ServiceAccount, name: landbridge-apiserver, namespace: {{ .Release.Namespace }}}]
+{{- if .Values.clustermesh.mcsapi.enabled }}
+---
+# CoreDNS answers for clusterset.local from these objects.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: landbridge-import-reader
+  labels: {app.kubernetes.io/part-of: landbridge, rbac.authorization.k8s.io/aggregate-to-view: "true"}
+rules: [{apiGroups: [multicluster.x-k8s.io], resources: [serviceimports], verbs: [get, list, watch]}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: landbridge-import-reader
+  labels: {app.kubernetes.io/part-of: landbridge}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: landbridge-import-reader}
+subjects: [{kind: ServiceAccount, name: coredns, namespace: kube-system}]
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -161,6 +190,8 @@ spec:
             - {name: LANDBRIDGE_APISERVER_PUBLIC_URL, value: {{ join "," .Values.clustermesh.apiserver.publicURLs | quote }}}
             {{- end }}
             - {name: LANDBRIDGE_APISERVER_DIRECT_PEERS, value: {{ not .Values.clustermesh.apiserver.kvstoremesh.enabled | quote }}}
+            - {name: LANDBRIDGE_APISERVER_MCS_API, value: {{ .Values.clustermesh.mcsapi.enabled | quote }}}
+            - {name: LANDBRIDGE_APISERVER_SYNC_ENDPOINT_SLICES, value: {{ .Values.clustermesh.enableEndpointSliceSynchronization | quote }}}
             {{- if .Values.etcd.enabled }}
             - {name: LANDBRIDGE_APISERVER_KVSTORE_ENDPOINTS, value: {{ join "," .Values.etcd.endpoints | required "etcd.endpoints: set the URLs of the members" | quote }}}
             - {name: LANDBRIDGE_APISERVER_KVSTORE_CA, value: /etc/etcd/etcd-client-ca.crt}

@@ -20,17 +20,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
-    AddressType, ClientView, ClusterId, ClusterName, ClusterService, Drains, EncryptionMode, Identity,
-    InvalidClusterId, IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters, Node,
-    NodeAddress, Origin, Peer, RecordError, RecordName, Rejection, WantedLabels,
+    AddressType, ClientView, ClusterId, ClusterName, ClusterService, Drains, EncryptionMode, ExportedService,
+    Identity, InvalidClusterId, IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters,
+    Node, NodeAddress, Origin, Peer, RecordError, RecordName, Rejection, WantedLabels,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
 use super::node_owners::NodeOwners;
 use crate::addresses::{AddressesByCluster, comma_separated, contains, is_host_range};
 
-/// Kinds of records that are copied from peers.
+/// Kinds of records that each cluster has.
 pub const KINDS: [Kind; 4] = [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services];
+/// Kinds of records that are copied from peers.
+pub const COPIED_KINDS: [Kind; 5] =
+    [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services, Kind::ServiceExports];
 
 /// Maximum number of records per peer. All clusters share the capacity of the BPF maps.
 pub const fn limit(kind: Kind) -> usize {
@@ -39,7 +42,9 @@ pub const fn limit(kind: Kind) -> usize {
         Kind::Identities => 65_536,
         Kind::Ips => 250_000,
         Kind::Services => 20_000,
-        Kind::EndpointSlices | Kind::ServiceExports => 0,
+        Kind::EndpointSlices => 50_000,
+        // Each takes a cluster IP.
+        Kind::ServiceExports => 2_000,
     }
 }
 
@@ -76,8 +81,8 @@ pub const fn limit_bytes(kind: Kind) -> usize {
     match kind {
         Kind::Nodes => 32 << 20,
         Kind::Identities => 64 << 20,
-        Kind::Ips | Kind::Services => 128 << 20,
-        Kind::EndpointSlices | Kind::ServiceExports => 0,
+        Kind::Ips | Kind::Services | Kind::EndpointSlices => 128 << 20,
+        Kind::ServiceExports => 16 << 20,
     }
 }
 
@@ -163,9 +168,12 @@ pub fn admit(
             admit_service(rules, is_node, ClusterService::decode(&rules.origin, service, value)?)?,
             value,
         ),
-        RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) => {
-            Err(Refusal::Kind { kind: name.kind() })
+        RecordName::ServiceExport(service) => {
+            ExportedService::decode(&rules.origin.keyspace, service, value)?;
+            Ok(Admitted::default())
         }
+        // The mirror makes services of them.
+        RecordName::EndpointSlice(_) => Err(Refusal::Kind { kind: name.kind() }),
     }
 }
 

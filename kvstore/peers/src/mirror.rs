@@ -7,21 +7,22 @@
 //! ```
 //!
 //! - A refused record is not in the copy. If an admitted record becomes invalid, its copy is deleted.
-//! - Values are copied byte for byte, except for services with refused backends.
+//! - Values are copied byte for byte, except for services with refused backends, and those that are made of endpoint slices.
 //! - Memory is bounded by the limits of each kind, whatever the peer publishes.
 //! - This module is pure. It orders writes as readers need them: nodes, identities, addresses, services,
 //!   then deletions.
+
+mod slices;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use bytes::Bytes;
 use landbridge_kvstore_client::Write;
-use landbridge_kvstore_schema::{KeyError, Keyspace, Kind, RecordName};
+use landbridge_kvstore_schema::{KeyError, Keyspace, Kind, NamespacedName, RecordName};
 
-use super::admission::{
-    AdmissionRules, Admitted, KINDS, MAX_CIDRS, Refusal, admit, cidr_count, limit, limit_bytes,
-};
+use self::slices::Slices;
+use super::admission::{AdmissionRules, Admitted, MAX_CIDRS, Refusal, admit, cidr_count, limit, limit_bytes};
 
 /// Maximum number of refused records in [`Counts::refusals`], and one more line per exceeded limit.
 pub const MAX_LISTED_REFUSALS: usize = 20;
@@ -57,6 +58,8 @@ pub struct Mirror {
     /// Likewise because of [`MAX_CIDRS`].
     cidr_overflow: u64,
     changes: u64,
+    /// `None` if the peer publishes service records.
+    slices: Option<Slices>,
 }
 
 #[derive(Debug)]
@@ -92,13 +95,38 @@ impl Mirror {
             overflow: BTreeMap::new(),
             cidr_overflow: 0,
             changes: 0,
+            slices: None,
         }
+    }
+
+    /// Reads the backends of services from endpoint slices, instead of service records.
+    #[must_use]
+    pub fn with_slices(self) -> Self {
+        Self { slices: Some(Slices::default()), ..self }
     }
 
     /// Adds or replaces a record of the peer. Returns the changes of the copy.
     pub fn upsert(&mut self, key: &str, value: Bytes) -> Vec<Write> {
         self.changes += 1;
-        let Some(name) = self.parse_key(key) else { return Vec::new() };
+        match self.parse_key(key) {
+            Some(RecordName::EndpointSlice(slice)) => self.set_slice(&slice, Some(&value)),
+            Some(RecordName::Service(_)) if self.slices.is_some() => Vec::new(),
+            Some(name) => self.insert(name, value),
+            None => Vec::new(),
+        }
+    }
+
+    fn set_slice(&mut self, name: &NamespacedName, value: Option<&[u8]>) -> Vec<Write> {
+        let Some(slices) = &mut self.slices else { return Vec::new() };
+        let services = slices.set(&self.rules.origin, name, value).into_iter();
+        let writes = services.flat_map(|(name, record)| match record {
+            Some(record) => self.insert(RecordName::Service(name), record.encode(&self.rules.origin).into()),
+            None => self.remove(&RecordName::Service(name)),
+        });
+        writes.collect()
+    }
+
+    fn insert(&mut self, name: RecordName, value: Bytes) -> Vec<Write> {
         let kind = name.kind();
         let records = self.records.entry(kind).or_default();
         let before = records.get(&name).map(|record| record.value.len());
@@ -127,8 +155,12 @@ impl Mirror {
     pub fn delete(&mut self, key: &str) -> Vec<Write> {
         self.changes += 1;
         self.invalid_keys.remove(key);
-        let Ok(name) = self.rules.origin.keyspace.parse(key.as_bytes()) else { return Vec::new() };
-        self.remove(&name)
+        match self.rules.origin.keyspace.parse(key.as_bytes()) {
+            Ok(RecordName::EndpointSlice(slice)) => self.set_slice(&slice, None),
+            Ok(RecordName::Service(_)) if self.slices.is_some() => Vec::new(),
+            Ok(name) => self.remove(&name),
+            Err(_) => Vec::new(),
+        }
     }
 
     fn remove(&mut self, name: &RecordName) -> Vec<Write> {
@@ -254,6 +286,10 @@ impl Mirror {
             *counts.refused.entry(refusal.reason()).or_default() += records;
             counts.refusals.push(refusal.to_string());
         }
+        for (name, refusal) in self.slices.iter().flat_map(|slices| &slices.refused) {
+            *counts.refused.entry(refusal.reason()).or_default() += 1;
+            counts.refusals.push(format!("endpoint slice {name}: {refusal}"));
+        }
         counts.refusals.extend(harmless);
         counts
     }
@@ -315,7 +351,7 @@ impl Mirror {
 
     fn parse_key(&mut self, key: &str) -> Option<RecordName> {
         match self.rules.origin.keyspace.parse(key.as_bytes()) {
-            Ok(name) => KINDS.contains(&name.kind()).then_some(name),
+            Ok(name) => Some(name),
             // The peer may use kinds and versions that this version does not know.
             Err(KeyError::OtherKeyspace { .. }) => None,
             Err(KeyError::InvalidName { .. }) => {

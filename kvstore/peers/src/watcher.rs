@@ -24,7 +24,10 @@ use std::time::Duration;
 
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, FeedEvent, KvClient};
-use landbridge_kvstore_schema::{ClusterConfig, ClusterName, cluster_config_key, synced_prefix};
+use landbridge_kvstore_schema::{
+    Capabilities, ClusterConfig, ClusterName, EndpointSlicesExportMode, Kind, cluster_config_key,
+    synced_prefix,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{info, warn};
@@ -98,7 +101,7 @@ impl<D: Destination> PeerWatcher<D> {
         loop {
             let config = self.wait_for_agreed_config().await;
             if config.capabilities.synced_canaries {
-                self.wait_for_canaries().await;
+                self.wait_for_canaries(&config).await;
             }
             self.copy_records(&config).await;
         }
@@ -166,8 +169,8 @@ impl<D: Destination> PeerWatcher<D> {
     }
 
     /// Waits until the peer has published all records of each kind.
-    async fn wait_for_canaries(&self) {
-        let mut missing = self.canaries();
+    async fn wait_for_canaries(&self, config: &ClusterConfig) {
+        let mut missing = self.canaries(config);
         let open = || {
             self.peer_store.feed_with_limit(
                 synced_prefix(&self.name).as_str(),
@@ -194,7 +197,10 @@ impl<D: Destination> PeerWatcher<D> {
     /// Copies records until the peer's config has to be checked again.
     async fn copy_records(&self, config: &ClusterConfig) {
         let (mut rules, mut may_write) = (self.rules.clone(), self.may_write.clone());
-        let mut records = PeerRecords::new(rules.borrow_and_update().clone());
+        let mut records = PeerRecords::new(
+            rules.borrow_and_update().clone(),
+            config.capabilities.endpoint_slices_export_mode,
+        );
         let mut feed =
             self.peer_store.feed_with_limit(STATE_PREFIX, MAX_RECORDS, self.pace.progress_interval());
         let mut ticks = interval(CHECK_INTERVAL);
@@ -273,7 +279,7 @@ impl<D: Destination> PeerWatcher<D> {
             _ => {}
         }
         if config.capabilities.synced_canaries {
-            for canary in self.canaries() {
+            for canary in self.canaries(config) {
                 if self.peer_store.get(&canary).await.ok()?.is_none() {
                     return Some(false);
                 }
@@ -283,9 +289,15 @@ impl<D: Destination> PeerWatcher<D> {
     }
 
     /// Keys of the peer's canaries. Each says that all records of one kind are published.
-    fn canaries(&self) -> Vec<String> {
+    fn canaries(&self, config: &ClusterConfig) -> Vec<String> {
         let keyspace = self.rules.borrow().origin.keyspace.clone();
-        KINDS.iter().map(|kind| keyspace.canary(*kind)).collect()
+        let Capabilities { endpoint_slices_export_mode: mode, service_exports_enabled, .. } =
+            &config.capabilities;
+        let has_only_slices = *mode == EndpointSlicesExportMode::EndpointSlicesOnly;
+        let kinds = KINDS
+            .map(|kind| if kind == Kind::Services && has_only_slices { Kind::EndpointSlices } else { kind });
+        let exports = (*service_exports_enabled == Some(true)).then_some(Kind::ServiceExports);
+        kinds.into_iter().chain(exports).map(|kind| keyspace.canary(kind)).collect()
     }
 
     async fn write(&self, records: &mut PeerRecords) {

@@ -34,11 +34,12 @@ mod rejection;
 pub use address_range::{AddressRange, InvalidAddressRange};
 pub use cilium::{
     AddressType, Backend, CLUSTER_CONFIG_PREFIX, CLUSTER_LABEL, Canary, Capabilities, ClusterConfig,
-    ClusterService, EndpointSlicesExportMode, HEARTBEAT, Identity, IdentityScope, InvalidLabel,
-    IpIdentityPair, KeyError, KeyPrefix, Keyspace, Kind, Label, Labels, LabelsError, Layout, NamedPort, Node,
-    NodeAddress, NumericIdentity, Ports, Protocol, RecordName, ServicePort, Zone, cluster_config_key,
-    cluster_of_config_key, cluster_of_lost_cache_key, heartbeat_prefix, lost_cache_key, rfc3339,
-    synced_prefix,
+    ClusterEndpointSlice, ClusterService, EndpointSlicesExportMode, ExportedPort, ExportedService, HEARTBEAT,
+    Identity, IdentityScope, ImportType, InvalidLabel, IpFamily, IpIdentityPair, KeyError, KeyPrefix,
+    Keyspace, Kind, Label, Labels, LabelsError, Layout, NamedPort, Node, NodeAddress, NumericIdentity, Ports,
+    Protocol, RecordName, SERVICE_NAME_LABEL, SYNCED_PREFIX, ServicePort, ServiceProperties, SessionAffinity,
+    SessionAffinityConfig, SliceEndpoint, Zone, cluster_config_key, cluster_of_config_key,
+    cluster_of_lost_cache_key, heartbeat_prefix, lost_cache_key, rfc3339, synced_prefix,
 };
 pub use cluster::{
     ClusterId, ClusterName, InvalidClusterId, InvalidClusterName, MaxClusters, Origin, store_name,

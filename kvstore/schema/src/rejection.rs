@@ -86,6 +86,8 @@ pub enum Rejection {
     },
     #[error("{field} holds protocol {value}, not one of TCP, UDP, SCTP and ANY")]
     InvalidProtocol { field: &'static str, value: Excerpt },
+    #[error("{field} holds {value}, which is invalid")]
+    InvalidField { field: &'static str, value: Excerpt },
     /// Port 0 is reserved (RFC 6335 section 6). Cilium does not check this.
     #[error("{field} holds port {value} with number 0")]
     PortZero {
@@ -154,6 +156,7 @@ impl Rejection {
             Self::InvalidPrefix { .. } => "invalid_prefix",
             Self::DuplicateAddress { .. } => "duplicate_address",
             Self::InvalidProtocol { .. } => "invalid_protocol",
+            Self::InvalidField { .. } => "invalid_field",
             Self::PortZero { .. } => "port_zero",
             Self::ReservedIdentity { .. } => "reserved_identity",
             Self::ForeignIdentity { .. } => "foreign_identity",

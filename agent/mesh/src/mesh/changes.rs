@@ -104,7 +104,9 @@ impl Mesh {
         let Some(changes) = &mut self.changes else { return };
         changes.all_services |= clusters.contains(&self.local.cluster);
         let peers = clusters.iter().filter_map(|cluster| self.peers.get(cluster));
-        changes.services.extend(peers.flat_map(|peer| peer.records.services().keys().cloned()));
+        changes.services.extend(peers.flat_map(|peer| {
+            peer.records.services().keys().map(|name| local_name(&self.services, name).clone())
+        }));
     }
 
     /// Records a change of a record of `cluster`. `before` is [`Mesh::backend_node`] before the change.
@@ -125,7 +127,7 @@ impl Mesh {
                 changes.nodes.insert(NodeRef { cluster: cluster.clone(), node: node.clone() });
             }
             RecordName::Service(service) => {
-                changes.services.insert(service.clone());
+                changes.services.insert(local_name(&self.services, service).clone());
             }
             // Only policies depend on identities, see `is_in_rules`.
             RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) | RecordName::Identity(_) => {}
@@ -153,7 +155,7 @@ impl Mesh {
     /// Whether policy rules depend on a record. [`Mesh::note_rules`] checks their selectors itself.
     pub(super) fn is_in_rules(&self, cluster: &ClusterName, name: &RecordName) -> bool {
         match name {
-            RecordName::Service(service) => self.policies.refer_to(service),
+            RecordName::Service(service) => self.policies.refer_to(local_name(&self.services, service)),
             RecordName::Node(_) => *cluster == self.local.cluster && self.policies.are_for_nodes(),
             RecordName::Ip(ip) if *cluster == self.local.cluster => {
                 let pod = || self.own.ips().get(ip)?.pod().and_then(|pod| self.pods.get(&pod));
@@ -218,4 +220,26 @@ impl Mesh {
         let share = self.traffic.node_share(&node.cluster, &node.node);
         Some(BackendNode { is_this, is_reachable, fault: self.quality.fault(node), share })
     }
+}
+
+/// Returns the name of the service in this cluster that uses the records with the name `shared`.
+pub(super) fn local_name<'a>(
+    services: &'a BTreeMap<NamespacedName, LocalService>,
+    shared: &'a NamespacedName,
+) -> &'a NamespacedName {
+    if !shared.is_derived() {
+        return shared;
+    }
+    let after = services
+        .range::<NamespacedName, _>(shared..)
+        .take_while(|(name, _)| name.namespace == shared.namespace);
+    let before = services
+        .range::<NamespacedName, _>(..shared)
+        .rev()
+        .take_while(|(name, _)| name.namespace == shared.namespace);
+    before
+        .chain(after)
+        .map(|(name, _)| name)
+        .find(|name| name.shared_name().as_ref() == shared)
+        .unwrap_or(shared)
 }

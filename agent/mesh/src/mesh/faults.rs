@@ -77,7 +77,7 @@ impl Mesh {
                 let ports = if *cluster == self.local.cluster {
                     self.services.get(service).map(own_ports)
                 } else {
-                    records.services().get(service).map(ports)
+                    records.service(service).map(ports)
                 };
                 let ports = ports.filter(|ports| !ports.is_empty());
                 let unknown = || UnknownPart::Service { service: service.clone(), cluster: cluster.clone() };

@@ -111,6 +111,7 @@ impl RemoteService {
             labels: BTreeMap::new(),
             selector: BTreeMap::new(),
             not_ready: self.not_ready,
+            withheld: [].into(),
         }
     }
 }

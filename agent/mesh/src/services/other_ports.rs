@@ -17,7 +17,7 @@ impl Services<'_> {
     ) -> impl Iterator<Item = Problem> {
         let remote = self.remote.iter().filter(|_| service.global && !service.ports.is_empty());
         remote.filter_map(move |(cluster, records)| {
-            let there = records.services().get(name)?;
+            let there = records.service(name)?;
             let ports = there.backends().flat_map(|(_, backend)| &backend.ports);
             let ports: BTreeMap<_, _> =
                 ports.map(|(name, port)| ((name, protocol_numbers(port.protocol)), port)).collect();

@@ -180,6 +180,7 @@ pub(crate) fn empty(name: &str) -> ClusterService {
         labels: BTreeMap::new(),
         selector: BTreeMap::new(),
         not_ready: 0,
+        withheld: [].into(),
     }
 }
 

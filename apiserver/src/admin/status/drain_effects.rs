@@ -9,7 +9,7 @@ use landbridge_kvstore_schema::{ClientView, ClusterName, DrainNote, DrainedPart,
 
 use super::StatusSnapshot;
 use super::problems::Problems;
-use crate::admin::traffic::confirmations;
+use crate::admin::traffic::{confirmations, needed_by_cilium};
 
 /// A complete drain that is not confirmed after this time is a problem.
 const CONFIRMATION_MILLIS: i64 = 10_000;
@@ -47,6 +47,10 @@ impl<'a> ClientViews<'a> {
         let mut effect =
             DrainEffect { closed_millis: close.map_or(0, |ramp| ramp.end), ..DrainEffect::default() };
         for (name, view) in self.views.iter().filter(|_| complete_in > 0) {
+            if self.snapshot.peers.get(*name).is_some_and(|peer| peer.record.is_cilium) {
+                self.add_cilium(name, part, &mut effect);
+                continue;
+            }
             let Some(view) = view.as_ref().filter(|view| view.generation >= complete_in) else {
                 let is_down = self.snapshot.peers.get(*name).is_some_and(|peer| peer.state.outage.is_some());
                 effect.waiting_for.push(format!(
@@ -67,6 +71,19 @@ impl<'a> ClientViews<'a> {
         effect.confirmed = complete_in > 0 && effect.waiting_for.is_empty() && effect.last_resort.is_empty();
         self.count_connections(part, complete_in, &mut effect);
         effect
+    }
+
+    fn add_cilium(&self, peer: &ClusterName, part: &DrainedPart, effect: &mut DrainEffect) {
+        let StatusSnapshot { services, backends, traffic, .. } = self.snapshot;
+        let node = if let DrainedPart::Node(node) = part { Some(node) } else { None };
+        let needed = needed_by_cilium((services, backends, traffic), (self.cluster, part), peer).into_iter();
+        let kept = needed
+            .filter(|service| !self.drains.removes(service, node, i64::MAX))
+            .take(ClientView::MAX_NODES);
+        effect.last_resort.extend(
+            kept.map(|service| ServiceUser { service: service.to_string(), cluster: peer.to_string() }),
+        );
+        effect.cilium_clusters.push(peer.to_string());
     }
 
     /// Adds the connections at the drained backends. For a peer, these are the connections of this cluster's clients.

@@ -4,8 +4,8 @@ use landbridge_api::checks;
 use landbridge_kvstore_schema::{Drains, EncryptionMode, MapUsage, MaxClusters, PathReport, Ramp};
 
 use super::*;
-use crate::admin::backends::UnreachableNodes;
 use crate::peers::tests::node;
+use crate::store::backends::UnreachableNodes;
 use landbridge_kvstore_peers::state::{Outage, Phase};
 
 const NOW: i64 = 1_790_000_000;

@@ -17,7 +17,7 @@ use landbridge_api::admin::{DrainResponse, ServiceUser};
 use landbridge_kvstore_schema::{ClusterName, Drains, NamespacedName, Proposal};
 use tokio::time::{Instant, sleep};
 
-use super::last_backends::{Part, last_backends};
+use super::last_backends::{Part, last_backends, needed_by_cilium};
 use super::unix_millis;
 use crate::admin::AdminContext;
 use crate::admin::error::AdminError;
@@ -68,7 +68,17 @@ impl AdminContext {
             return Ok(guard);
         }
         let generation = state.traffic.drains.get(own).map_or(0, |drains| drains.generation);
-        let (peers, deadline) = (self.peer_states.borrow().clone(), Instant::now() + TIMEOUT);
+        let (mut peers, deadline) = (self.peer_states.borrow().clone(), Instant::now() + TIMEOUT);
+        let records = self.records.peers.borrow().clone().ok_or(AdminError::Starting)?;
+        for (peer, _) in records.records.iter().filter(|(_, peer)| peer.is_cilium) {
+            peers.remove(peer);
+            let needed = needed_by_cilium(
+                (&state.services, &state.backends, &state.traffic),
+                (own, &part.key()),
+                peer,
+            );
+            guard.needed_by.extend(needed.into_iter().map(|service| (service.clone(), peer.clone())));
+        }
         let mut answers = BTreeMap::new();
         loop {
             let mut is_waiting = false;

@@ -9,7 +9,7 @@ use landbridge_kvstore_schema::{
     Ramp, TrafficRecords,
 };
 
-use crate::admin::backends::{Backend, Backends};
+use crate::store::backends::{Backend, Backends};
 
 /// What an operator drains: a cluster, one of its nodes, or one of its services.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,6 +118,28 @@ impl Part {
     fn contains(&self, cluster: &ClusterName, node: Option<&ObjectName>) -> bool {
         self.cluster == *cluster && (self.node.is_none() || self.node.as_ref() == node)
     }
+}
+
+/// Returns the services of this cluster for which a peer with Cilium has no other backends than those in `part`.
+///
+/// Cilium cannot be asked. It publishes the global services that it has, also without backends, unless they are not shared.
+pub(in crate::admin) fn needed_by_cilium<'a>(
+    (services, backends, traffic): (&'a BTreeMap<NamespacedName, LocalService>, &Backends, &TrafficRecords),
+    (own, part): (&ClusterName, &DrainedPart),
+    peer: &ClusterName,
+) -> Vec<&'a NamespacedName> {
+    let is_needed = |name: &NamespacedName| {
+        let Some(clusters) = backends.0.get(name) else { return false };
+        let nodes = || clusters.get(own).into_iter().flatten().map(|backend| backend.node.as_ref());
+        clusters.get(peer).is_some_and(Vec::is_empty)
+            && nodes().any(|node| part.contains(name, node))
+            && nodes().all(|node| part.contains(name, node) || traffic.is_leaving(name, own, node))
+    };
+    services
+        .iter()
+        .filter(|(name, service)| service.shared && is_needed(name))
+        .map(|(name, _)| name)
+        .collect()
 }
 
 /// Returns the services whose last healthy backends are in `part`, also if it is drained already.

@@ -2,8 +2,8 @@ use landbridge_kvstore_schema::{LocalBackend, LocalService, NodeReport, PathRepo
 
 use super::last_backends::last_backends;
 use super::*;
-use crate::admin::backends::{Backends, UnreachableNodes};
 use crate::peers::tests::node as node_record;
+use crate::store::backends::{Backends, UnreachableNodes};
 
 const MINUTE: i64 = 60_000;
 

@@ -33,8 +33,9 @@ pub(super) fn assign<A: Family + Item>(
         |name| name,
         |name, address| {
             // A service that is missing from incomplete objects may still exist.
-            requests.get(name).map_or(!objects.is_complete, needs_any)
-                && cidr.is_some_and(|cidr| cidr.contains(address))
+            let may_exist =
+                !objects.is_complete || (!objects.has_all_imports && name.exported_name().is_some());
+            requests.get(name).map_or(may_exist, needs_any) && cidr.is_some_and(|cidr| cidr.contains(address))
         },
     );
     let mut requested = BTreeMap::new();

@@ -4,19 +4,18 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
-use landbridge_kvstore_schema::{ObjectName, Protocol, TopologyHints};
+use landbridge_kvstore_schema::{ObjectName, Protocol, SERVICE_NAME_LABEL, TopologyHints};
 
 use super::types;
 use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, namespaced_name, port, protocol};
+use crate::objects::label_keys::{HEADLESS_LABEL, SLICE_MANAGER, SLICE_MANAGER_LABEL};
 use crate::objects::{Endpoint, EndpointSlice, EndpointSubset, Endpoints};
 
-/// Label with the name of the service (KEP-752).
-const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-/// Label of slices that service proxies leave alone (Kubernetes, "Well-Known Labels").
-const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+/// Controllers that copy the backends of other clusters. A cluster must not offer these as its own.
+const COPYING_MANAGERS: [&str; 2] = [SLICE_MANAGER, "endpointslice-mesh-controller.cilium.io"];
 
 impl EndpointSlice {
-    /// Returns `None` for a slice without a service, and for one with DNS names in place of addresses.
+    /// Returns `None` for a slice without a service, with DNS names in place of addresses, or with backends of other clusters.
     ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
@@ -25,6 +24,9 @@ impl EndpointSlice {
         warnings: &mut Warnings,
     ) -> Result<Option<Self>, FieldError> {
         let label = |name| object.metadata.labels.as_ref().and_then(|labels| labels.get(name));
+        if label(SLICE_MANAGER_LABEL).is_some_and(|manager| COPYING_MANAGERS.contains(&manager.as_str())) {
+            return Ok(None);
+        }
         let is_headless = label(HEADLESS_LABEL).is_some();
         let service = label(SERVICE_NAME_LABEL);
         let Some(service) = service.filter(|service| !service.is_empty()) else { return Ok(None) };

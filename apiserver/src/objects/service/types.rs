@@ -57,6 +57,7 @@ pub struct ServicePort {
     pub port: Option<i32>,
     pub target_port: Option<IntOrString>,
     pub node_port: Option<i32>,
+    pub app_protocol: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]

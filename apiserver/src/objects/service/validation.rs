@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use landbridge_kvstore_schema::{Affinity, ExternalAccess};
+use landbridge_kvstore_schema::{
+    Affinity, ExportedPort, ExternalAccess, ImportType, IpFamily, ServiceProperties, SessionAffinity,
+    SessionAffinityConfig,
+};
 
 use super::cluster_ips::cluster_ips;
 use super::external::{ServiceType, external, external_ips, load_balancers, node_port, traffic_policy};
@@ -12,7 +15,7 @@ use super::load_balancing::{failover_settings, load_balancing};
 use super::types;
 use crate::objects::annotations::{
     AFFINITY, ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, GLOBAL, MAX_CONNECTIONS, MAX_EJECTED,
-    MAX_ERRORS, MIN_HEALTHY, ORDER, SHARED, SLOW_START, WEIGHTS,
+    MAX_ERRORS, MIN_HEALTHY, ORDER, SHARED, SLOW_START, SYNC_SLICES, WEIGHTS,
 };
 use crate::objects::fields::{
     FieldError, FieldPath, Warnings, check_annotations, labels, namespaced_name, port, protocol,
@@ -56,7 +59,12 @@ impl Service {
             MAX_EJECTED,
             MAX_ERRORS,
         ];
-        check_annotations(&annotations, &known, [GLOBAL, SHARED].as_flattened(), warnings);
+        check_annotations(
+            &annotations,
+            &known,
+            &[GLOBAL[0], GLOBAL[1], SHARED[0], SHARED[1], SYNC_SLICES],
+            warnings,
+        );
         let found = |names: [&'static str; 2]| {
             names.into_iter().find_map(|name| Some((name, annotations.get(name)?.to_ascii_lowercase())))
         };
@@ -72,11 +80,21 @@ impl Service {
             }
         };
         let balance = load_balancing(spec, &annotations, warnings)?;
+        let (name, ports) = (namespaced_name(&object.metadata)?, ports(spec, service_type)?);
+        if name.exported_name().is_some() {
+            return Err(FieldPath::of(&["metadata", "name"])
+                .error("only imports end in .clusterset, use a name without dots"));
+        }
         Ok(Some(Self {
-            name: namespaced_name(&object.metadata)?,
+            name,
+            syncs_slices: global
+                && annotations.get(SYNC_SLICES).is_some_and(|value| value.eq_ignore_ascii_case("true")),
+            properties: properties(spec, &ports, cluster_ips.is_headless(), balance.session_affinity_seconds)
+                .into(),
+            export: None,
             balance,
             failover: failover_settings(&annotations, warnings),
-            ports: ports(spec, service_type)?,
+            ports,
             selector: spec.selector.clone().unwrap_or_default(),
             publish_not_ready: spec.publish_not_ready_addresses.unwrap_or(false),
             global,
@@ -104,6 +122,35 @@ impl Service {
             load_balancer: load_balancer(&object, spec, service_type, warnings),
             labels: labels(object.metadata.labels)?,
         }))
+    }
+}
+
+fn properties(
+    spec: &types::ServiceSpec,
+    ports: &[ServicePort],
+    is_headless: bool,
+    timeout_seconds: u32,
+) -> ServiceProperties {
+    let port = |(port, declared): (&ServicePort, &types::ServicePort)| ExportedPort {
+        name: port.name.clone(),
+        protocol: port.protocol,
+        app_protocol: declared.app_protocol.clone(),
+        port: port.port,
+    };
+    let family =
+        |name: &String| [IpFamily::V4, IpFamily::V6].into_iter().find(|family| family.as_str() == name);
+    let has_affinity = timeout_seconds > 0;
+    let policy = spec.internal_traffic_policy.clone().filter(|policy| !policy.is_empty());
+    ServiceProperties {
+        ports: ports.iter().zip(spec.ports.iter().flatten()).map(port).collect(),
+        import_type: if is_headless { ImportType::Headless } else { ImportType::ClusterSetIp },
+        session_affinity: if has_affinity { SessionAffinity::ClientIp } else { SessionAffinity::None },
+        session_affinity_config: has_affinity.then_some(SessionAffinityConfig::ClientIp { timeout_seconds }),
+        ip_families: spec.ip_families.iter().flatten().filter_map(family).collect(),
+        internal_traffic_policy: policy.or_else(|| Some("Cluster".to_owned())),
+        // Cilium refuses an export with another value.
+        traffic_distribution: (spec.traffic_distribution.clone())
+            .filter(|value| ["PreferClose", "PreferSameZone", "PreferSameNode"].contains(&value.as_str())),
     }
 }
 

@@ -62,7 +62,11 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
         }
     }
     for (old, new) in before.endpoint_slices.diff(&after.endpoint_slices).map(|change| sides(&change)) {
-        affected.extend(old.into_iter().chain(new).map(|slice| Subject::Service(slice.service_name())));
+        for service in old.into_iter().chain(new).map(|slice| slice.service_name()) {
+            let import =
+                after.service_exports.contains_key(&service).then(|| service.import_name()).flatten();
+            affected.extend(import.into_iter().chain([service]).map(Subject::Service));
+        }
     }
     for (old, new) in before.policies.diff(&after.policies).map(|change| sides(&change)) {
         affected.extend(old.or(new).map(|policy| Subject::Policy(policy.name.clone())));

@@ -39,6 +39,8 @@ impl Cluster {
         let args = ServeArgs {
             encryption: false,
             direct_peers: false,
+            mcs_api: false,
+            sync_endpoint_slices: false,
             public_url: Vec::new(),
             node_address: None,
             cluster: name.to_owned(),

@@ -41,6 +41,9 @@ pub(super) fn with_address(name: &str, cluster_ips: ClusterIps) -> Service {
         external_ips: BTreeSet::new(),
         load_balancers: Vec::new(),
         load_balancer: None,
+        syncs_slices: false,
+        properties: Box::default(),
+        export: None,
     }
 }
 

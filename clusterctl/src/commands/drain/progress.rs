@@ -112,6 +112,14 @@ impl Wait {
                 Mark::Good
             ),
         )?;
+        for cluster in effect.cilium_clusters.iter().map(|name| escaped(name)) {
+            say(
+                output,
+                format_args!(
+                    "  except those of cluster {cluster}: Cilium no longer gets these backends, but cannot confirm that"
+                ),
+            )?;
+        }
         if self.idle {
             return self.wait_until_idle(watched, member, &effect).await;
         }

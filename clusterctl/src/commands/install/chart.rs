@@ -20,6 +20,11 @@ const FILES: [(&str, &str); 3] = [
     ("monitoring/mesh.json", include_str!("../../../../deploy/chart/monitoring/mesh.json")),
     ("monitoring/flows.json", include_str!("../../../../deploy/chart/monitoring/flows.json")),
 ];
+/// Those of the MCS API. A cluster may have those of its authors instead.
+pub(super) const MCS_CRDS: [&str; 2] = [
+    include_str!("../../../../deploy/crds/multicluster.x-k8s.io_serviceexports.yaml"),
+    include_str!("../../../../deploy/crds/multicluster.x-k8s.io_serviceimports.yaml"),
+];
 const CRDS: [&str; 2] = [
     include_str!("../../../../deploy/crds/landbridge.io_meshpeers.yaml"),
     include_str!("../../../../deploy/crds/landbridge.io_globalservicepolicies.yaml"),

@@ -246,7 +246,7 @@ fn ready_agents(observed: &Observed) -> Option<(usize, usize)> {
     Some((ready, all))
 }
 
-pub(super) fn is_ready(node: &Node) -> bool {
+pub(crate) fn is_ready(node: &Node) -> bool {
     readiness(node) == Some("True")
 }
 

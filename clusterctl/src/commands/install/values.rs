@@ -82,6 +82,8 @@ pub(super) struct Values {
     priority_class_name: String,
     max_unavailable: NumberOrPercentage,
     pub(super) apiserver: Apiserver,
+    #[serde(rename = "sharedCRDs")]
+    pub(super) shared_crds: Switch,
     pub(super) cleanup: bool,
 }
 
@@ -207,6 +209,8 @@ pub(super) struct Cluster {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct ClusterMesh {
     max_connected_clusters: u16,
+    mcsapi: Switch,
+    enable_endpoint_slice_synchronization: bool,
     apiserver: StoreAccess,
 }
 

@@ -83,6 +83,9 @@ impl Target {
 fn host(text: &str) -> Name {
     let labels: Vec<&str> = text.split('.').collect();
     match labels[..] {
+        [service, namespace, "svc", "clusterset", ..] => {
+            Name::Object { cluster: None, name: format!("{namespace}/{service}.clusterset") }
+        }
         [service, namespace, "svc", ..] => {
             Name::Object { cluster: None, name: format!("{namespace}/{service}") }
         }
@@ -130,6 +133,7 @@ mod tests {
             ("b/shop/db:5432", object(Some("b"), "shop/db"), Some(5432), None),
             ("shop/cart", object(None, "shop/cart"), None, None),
             ("cart.shop.svc.cluster.local:80", object(None, "shop/cart"), Some(80), None),
+            ("cart.shop.svc.clusterset.local", object(None, "shop/cart.clusterset"), None, None),
             ("a/a1", node.clone(), None, None),
             ("a/a1:icmp", node, None, Some(Protocol::Icmp)),
             ("a/kube-system/dns:53/UDP", object(Some("a"), "kube-system/dns"), Some(53), Some(Protocol::Udp)),

@@ -96,6 +96,7 @@ pub(crate) fn service(backends: &[&str]) -> ClusterService {
         labels: [].into(),
         selector: [].into(),
         not_ready: 0,
+        withheld: [].into(),
     }
 }
 
@@ -291,10 +292,9 @@ fn invalid_records_and_records_of_other_clusters_are_refused() {
     assert_eq!(reason(admit_record(&name, b"{")), "malformed");
     let other = node("n2", "172.30.2.1", "10.2.1.0/24").record_name();
     assert_eq!(reason(admit_record(&other, &valid.encode(&lyon().origin))), "key_mismatch");
-    for kind in [RecordName::EndpointSlice, RecordName::ServiceExport] {
-        let name = kind(NamespacedName::new("shop", "cart").unwrap());
-        assert_eq!(reason(admit_record(&name, b"")), "kind");
-    }
+    let cart = NamespacedName::new("shop", "cart").unwrap();
+    assert_eq!(reason(admit_record(&RecordName::ServiceExport(cart.clone()), b"")), "malformed");
+    assert_eq!(reason(admit_record(&RecordName::EndpointSlice(cart), b"")), "kind");
 }
 
 fn any_v4() -> impl Strategy<Value = String> {

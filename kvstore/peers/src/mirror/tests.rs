@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::ClusterName;
+use landbridge_kvstore_schema::{ClusterEndpointSlice, ClusterName};
 use proptest::prelude::*;
 
 use super::super::admission::tests::{lyon, node, owners, pod, service, with_node_of_paris};
@@ -49,6 +49,24 @@ fn records_are_copied_byte_for_byte() {
     assert_eq!(mirror.upsert(&key, value.clone()), [], "the record did not change");
     assert_eq!(mirror.delete(&key), [delete("cilium/cache/ip/v1/lyon/10.2.1.7")]);
     assert_eq!(mirror.delete(&key), []);
+}
+
+#[test]
+fn slices_become_services_with_the_same_admission() {
+    let origin = lyon().origin;
+    let slice_of = |backends| {
+        let slice = ClusterEndpointSlice::split(&service(backends), &origin.keyspace.cluster).remove(0);
+        (origin.keyspace.key(&slice.record_name()), Bytes::from(slice.encode(&origin)))
+    };
+    let (key, value) = slice_of(&["10.2.1.7", "10.1.1.7"]);
+    assert_eq!(mirror().upsert(&key, value.clone()), [], "this peer has service records");
+    let mut mirror = mirror().with_slices();
+    let [Write::Put { key: copied, value }] = &mirror.upsert(&key, value)[..] else { panic!("no copy") };
+    let value = String::from_utf8_lossy(value);
+    assert!(copied == CART && value.contains("10.2.1.7") && !value.contains("10.1.1.7"), "{value}");
+    assert_eq!(mirror.upsert(&key, Bytes::from_static(b"no zstd")), [delete(CART)]);
+    assert_eq!(mirror.counts().refused["invalid_field"], 1);
+    assert_eq!((mirror.delete(&key), mirror.counts()), (vec![], Counts::default()));
 }
 
 #[test]

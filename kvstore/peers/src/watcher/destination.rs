@@ -6,7 +6,7 @@ use landbridge_kvstore_client::{ClientError, Creation, KvClient, Write};
 use landbridge_kvstore_schema::{ClusterName, Keyspace, cluster_config_key, lost_cache_key, rfc3339};
 use tracing::info;
 
-use crate::admission::KINDS;
+use crate::admission::{COPIED_KINDS, KINDS};
 use crate::mirror::Mirror;
 
 /// Receives records with the keys of `cilium/cache/`. After an error, the next call is [`Destination::replace_all`].
@@ -42,7 +42,7 @@ impl Destination for KvClient {
         }
         let keyspace = Keyspace::cache(peer.clone());
         let mut actual = Vec::new();
-        for kind in KINDS {
+        for kind in COPIED_KINDS {
             actual.extend(self.list(keyspace.watch_prefix(kind).as_str()).await?.key_values);
         }
         let actual = actual.iter().map(|record| (record.key.as_str(), &record.value[..]));

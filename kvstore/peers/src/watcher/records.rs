@@ -52,10 +52,15 @@ pub(super) struct TooManyRecords {
 }
 
 impl PeerRecords {
-    pub(super) fn new(rules: AdmissionRules) -> Self {
+    pub(super) fn new(rules: AdmissionRules, mode: EndpointSlicesExportMode) -> Self {
+        let (config, mirror) = (config_of(&rules), Mirror::new(rules));
         Self {
-            config: config_of(&rules),
-            mirror: Mirror::new(rules),
+            config,
+            mirror: if mode == EndpointSlicesExportMode::EndpointSlicesOnly {
+                mirror.with_slices()
+            } else {
+                mirror
+            },
             pending: Vec::new(),
             revision: 0,
             list: ListState::Incomplete,

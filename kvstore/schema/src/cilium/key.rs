@@ -39,7 +39,8 @@ pub const HEARTBEAT: &str = "cilium/.heartbeat";
 /// Prefix of the configs of all clusters in a store.
 pub const CLUSTER_CONFIG_PREFIX: &str = "cilium/cluster-config/";
 
-const SYNCED_PREFIX: &str = "cilium/synced/";
+/// Prefix of the canaries of all clusters in a store.
+pub const SYNCED_PREFIX: &str = "cilium/synced/";
 const VERSION: &str = "v1/";
 
 /// The key of the heartbeat as a prefix, because Cilium watches it this way.
@@ -125,9 +126,9 @@ pub enum Kind {
     Ips,
     /// [`ClusterService`](crate::ClusterService)
     Services,
-    /// Endpoint slices of global services (Cilium 1.20, CFP-41953). Only the keys are implemented.
+    /// [`ClusterEndpointSlice`](crate::ClusterEndpointSlice)
     EndpointSlices,
-    /// Services exported through the MCS API (KEP-1645). Only the keys are implemented.
+    /// [`ExportedService`](crate::ExportedService)
     ServiceExports,
 }
 
@@ -185,6 +186,21 @@ impl Layout {
             Self::Cache => "cilium/cache/",
             Self::Private => "landbridge/local/state/",
         }
+    }
+
+    /// The prefix of the records of one kind, of all clusters.
+    pub fn prefix_of(self, kind: Kind) -> KeyPrefix {
+        KeyPrefix(format!("{}{kind}/{VERSION}", self.prefix()))
+    }
+
+    /// Parses the key of a record of any cluster. `None` if it is invalid, or does not contain the cluster.
+    pub fn parse(self, key: &str) -> Option<(Keyspace, RecordName)> {
+        let keyspace = Keyspace {
+            layout: self,
+            cluster: key.strip_prefix(self.prefix())?.split('/').nth(2)?.parse().ok()?,
+        };
+        let name = keyspace.parse(key.as_bytes()).ok()?;
+        Some((keyspace, name))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The record of a global service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::num::NonZeroU16;
@@ -38,6 +38,9 @@ pub struct ClusterService {
     ///
     /// Cilium's record has no such field, and Cilium ignores it.
     pub not_ready: u32,
+    /// Those of `backends` that are drained, and hidden from Cilium in a field that it ignores. Landbridge follows the
+    /// [`Drains`](crate::Drains) instead.
+    pub withheld: BTreeSet<IpAddr>,
 }
 
 /// Ports by name. An unnamed port has an empty name, and several names can have the same number.
@@ -115,6 +118,17 @@ impl ClusterService {
     /// Larger values are refused. This is etcd's limit for a request.
     pub const MAX_BYTES: usize = 3 << 19;
 
+    /// Returns a service without addresses and labels.
+    pub fn new(name: NamespacedName) -> Self {
+        let (frontends, backends, labels, selector, withheld) = Default::default();
+        Self { name, frontends, backends, labels, selector, not_ready: 0, withheld }
+    }
+
+    /// Returns the backends that Cilium sees.
+    pub fn offered(&self) -> impl Iterator<Item = (&IpAddr, &Backend)> {
+        self.backends.iter().filter(|(address, _)| !self.withheld.contains(address))
+    }
+
     pub fn record_name(&self) -> RecordName {
         RecordName::Service(self.name.clone())
     }
@@ -124,6 +138,7 @@ impl ClusterService {
         let backends = || self.backends.iter().map(|(ip, backend)| (print_address(*ip), backend));
         let hostnames = backends().filter_map(|(ip, backend)| Some((ip, Zero(backend.hostname.clone()?))));
         let zones = backends().filter_map(|(ip, backend)| Some((ip, Zero(backend.zone.as_ref()?.into()))));
+        let ports = |(ip, backend): (&IpAddr, &Backend)| (print_address(*ip), wire_ports(&backend.ports));
         go_json::encode(&Wire {
             cluster: Zero(origin.keyspace.cluster.to_string()),
             namespace: Zero(self.name.namespace.to_string()),
@@ -131,7 +146,7 @@ impl ClusterService {
             frontends: Zero(
                 self.frontends.iter().map(|(ip, ports)| (print_address(*ip), wire_ports(ports))).collect(),
             ),
-            backends: Zero(backends().map(|(ip, backend)| (ip, wire_ports(&backend.ports))).collect()),
+            backends: Zero(self.offered().map(ports).collect()),
             hostnames: Zero(hostnames.collect()),
             zones: Zero(zones.collect()),
             labels: Zero(self.labels.clone()),
@@ -140,6 +155,9 @@ impl ClusterService {
             shared: true,
             cluster_id: Zero(origin.cluster_id.get().into()),
             not_ready: Zero(self.not_ready),
+            withheld: Zero(
+                self.withheld.iter().filter_map(|ip| self.backends.get_key_value(ip)).map(ports).collect(),
+            ),
         })
     }
 
@@ -182,6 +200,8 @@ struct Wire {
     cluster_id: Zero<u32>,
     #[serde(rename = "landbridgeNotReady", skip_serializing_if = "Zero::is_zero")]
     not_ready: Zero<u32>,
+    #[serde(rename = "landbridgeWithheld", skip_serializing_if = "Zero::is_zero")]
+    withheld: Zero<BTreeMap<String, Zero<WirePorts>>>,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -225,6 +245,8 @@ impl Wire {
         Rejection::check_cluster_id("clusterID", self.cluster_id.0, origin.cluster_id)?;
 
         let frontends = by_address("frontends", self.frontends.0, |_, ports| ports_of("frontends", ports))?;
+        let withheld = self.withheld.0.keys().filter_map(|text| parse_address(text)).collect();
+        self.backends.0.append(&mut self.withheld.0);
         let backends = by_address("backends", self.backends.0, |ip, ports| {
             let ports = ports_of("backends", ports)?;
             let hostname = self.hostnames.0.remove(ip).map(|hostname| hostname.0);
@@ -238,6 +260,7 @@ impl Wire {
             labels: self.labels.0,
             selector: self.selector.0,
             not_ready: self.not_ready.0,
+            withheld,
         })
     }
 }

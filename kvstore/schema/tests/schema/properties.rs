@@ -182,6 +182,7 @@ fn any_service() -> impl Strategy<Value = ClusterService> {
             labels,
             selector,
             not_ready,
+            withheld: [].into(),
         },
     )
 }

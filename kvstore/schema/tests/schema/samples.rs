@@ -130,6 +130,7 @@ pub(crate) fn service() -> ClusterService {
         labels: BTreeMap::new(),
         selector: strings(&[("app", "cart")]),
         not_ready: 0,
+        withheld: [].into(),
     }
 }
 
@@ -151,5 +152,6 @@ pub(crate) fn headless_service() -> ClusterService {
         labels: strings(&[("tier", "web")]),
         selector: BTreeMap::new(),
         not_ready: 0,
+        withheld: [].into(),
     }
 }

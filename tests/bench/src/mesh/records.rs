@@ -20,11 +20,11 @@ const ENDPOINTS_PER_SERVICE: usize = 10;
 /// Size of the mesh besides the agent's own cluster.
 #[derive(Clone, Copy)]
 pub(crate) struct Size {
-    pub(super) clusters: u8,
+    pub(crate) clusters: u8,
     /// Nodes of each cluster.
-    pub(super) nodes: u8,
+    pub(crate) nodes: u8,
     /// Pods of each cluster.
-    pub(super) endpoints: usize,
+    pub(crate) endpoints: usize,
 }
 
 /// Key and value.
@@ -36,12 +36,12 @@ impl Size {
     }
 
     /// The numbers of the clusters. Each is an ID, and the second byte of a pod CIDR. Real clusters use the others.
-    pub(super) fn numbers(self) -> impl Iterator<Item = u8> {
+    pub(crate) fn numbers(self) -> impl Iterator<Item = u8> {
         (4..OWN_ID).filter(|number| *number != 96).take(self.clusters.into())
     }
 
     /// The records of cluster `number`.
-    pub(super) fn records_of(self, number: u8, layout: Layout) -> Vec<Record> {
+    pub(crate) fn records_of(self, number: u8, layout: Layout) -> Vec<Record> {
         let name = name_of(number);
         let origin = origin_of(number, layout);
         let id = origin.cluster_id;
@@ -76,6 +76,7 @@ impl Size {
             labels: [].into(),
             selector: [].into(),
             not_ready: 0,
+            withheld: [].into(),
         };
         [
             (origin.keyspace.key(&identity.name()), identity.encode()),
@@ -84,7 +85,7 @@ impl Size {
     }
 
     /// The record of a pod. Each `version` has another identity.
-    pub(super) fn endpoint(self, number: u8, index: usize, version: usize, layout: Layout) -> Record {
+    pub(crate) fn endpoint(self, number: u8, index: usize, version: usize, layout: Layout) -> Record {
         let (address, node) = self.address(number, index);
         let pair = IpIdentityPair {
             ip: IpOrPrefix::address(address.into()),
@@ -119,7 +120,7 @@ impl Size {
     }
 
     /// The address of a pod, and the number of its node.
-    fn address(self, number: u8, index: usize) -> (Ipv4Addr, u8) {
+    pub(crate) fn address(self, number: u8, index: usize) -> (Ipv4Addr, u8) {
         let (place, node) = (index / usize::from(self.nodes), index % usize::from(self.nodes));
         let byte = |number| u8::try_from(number).expect("a node has fewer than 250 pods");
         let node = byte(node) + 1;
@@ -149,7 +150,7 @@ fn node_of(origin: &Origin, number: u8, node: u8) -> Record {
     node_record(origin, &format!("n{node}"), IpAddr::from([172, 20, number, node]), [10, number, node, 0])
 }
 
-pub(super) fn name_of(cluster: u8) -> ClusterName {
+pub(crate) fn name_of(cluster: u8) -> ClusterName {
     ClusterName::new(&format!("c{cluster}")).expect("the name is valid")
 }
 

@@ -163,7 +163,7 @@ impl Mesh {
         changes.services.extend(local.map(|(name, _)| name.clone()));
         for name in remote {
             changes.policies |= self.policies.refer_to(name);
-            changes.services.insert(name.clone());
+            changes.services.insert(crate::mesh::changes::local_name(&self.services, name).clone());
         }
     }
 }

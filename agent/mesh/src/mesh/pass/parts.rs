@@ -130,7 +130,7 @@ impl Mesh {
         topology: &Topology,
     ) -> BTreeSet<IpAddr> {
         let remote = self.peers.iter().filter(|_| service.global).flat_map(|(cluster, peer)| {
-            let backends = peer.records.services().get(name).into_iter().flat_map(RemoteService::backends);
+            let backends = peer.records.service(name).into_iter().flat_map(RemoteService::backends);
             // Otherwise a peer could open the way to any address.
             backends.map(|(address, _)| *address).filter(|address| topology.may_have(cluster, *address))
         });

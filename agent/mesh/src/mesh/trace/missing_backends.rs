@@ -36,9 +36,10 @@ impl Mesh {
             );
         }
         let text = format!("has no healthy backend: {}", local_backends(service, own));
-        let with_backends = self.peers.iter().find(|(_, peer)| {
-            peer.records.services().get(name).is_some_and(|service| service.backend_count() > 0)
-        });
+        let with_backends = self
+            .peers
+            .iter()
+            .find(|(_, peer)| peer.records.service(name).is_some_and(|service| service.backend_count() > 0));
         let advice = match with_backends {
             Some((other, _)) if !service.global => {
                 format!("{}, to use the backends of cluster {other}", global_advice(name, own))
@@ -64,7 +65,7 @@ impl Mesh {
         cluster: &ClusterName,
         has_others: bool,
     ) -> (String, String) {
-        let there = self.peers.get(cluster).and_then(|peer| peer.records.services().get(name));
+        let there = self.peers.get(cluster).and_then(|peer| peer.records.service(name));
         let elsewhere = if has_others { "; clients use other clusters" } else { "" };
         match there {
             None => (

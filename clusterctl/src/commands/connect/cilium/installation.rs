@@ -13,10 +13,12 @@ use landbridge_apiserver::pki::Certificate;
 use landbridge_kvstore_schema::{ClusterName, IpPrefix, TunnelProtocol};
 use serde_json::Value;
 
+use crate::commands::install::rollout::is_ready;
+
 /// Maximum number of URLs with a node port.
 const MAX_NODE_URLS: usize = 5;
 /// Settings with a value that Landbridge cannot work with, and the way out in terms of the chart.
-const UNSUPPORTED: [(&str, &str, &str); 6] = [
+const UNSUPPORTED: [(&str, &str, &str); 5] = [
     ("cluster-id", "0", "it has no cluster ID: set cluster.id"),
     ("cluster-name", "default", "it has no name: set cluster.name"),
     ("enable-wireguard", "true", "it encrypts with WireGuard in its own way: set encryption.enabled=false"),
@@ -25,11 +27,6 @@ const UNSUPPORTED: [(&str, &str, &str); 6] = [
         "identity-allocation-mode",
         "kvstore",
         "it keeps identities in its own etcd: set identityAllocationMode=crd",
-    ),
-    (
-        "clustermesh-service-v2",
-        "only-endpointslice",
-        "it publishes no service records: remove clustermesh-service-v2",
     ),
 ];
 
@@ -215,11 +212,6 @@ fn internal_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     addresses
         .filter(|address| address.type_ == "InternalIP")
         .filter_map(|address| address.address.parse().ok())
-}
-
-fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 #[cfg(test)]

@@ -1,0 +1,107 @@
+//! Writes the objects that show services of other clusters to DNS servers and ingress controllers.
+//!
+//! ```text
+//! exports of all clusters ─► ServiceImport, a derived Service for its address, conditions of the ServiceExport
+//! backends, their health and drains ─► EndpointSlices, for imports and for global services that ask for them
+//! ```
+//!
+//! Agents do not need these objects, except for the address. `desired` and `endpoints` decide, and `writer` acts.
+
+mod desired;
+mod endpoints;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::convert::Infallible;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::OptionFuture;
+use kube::Client;
+use landbridge_kvstore_client::KvClient;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::endpoints::EndpointFeeds;
+use self::writer::Writer;
+use crate::objects::LatestObjects;
+use crate::objects::service_import::imports;
+use crate::publish::ClusterFacts;
+use crate::store::PeerExports;
+
+/// Longest time between two passes, for retries.
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+/// Ratio of the pause to the time that a pass has computed. A peer cannot keep the apiserver busy.
+const PAUSE_RATIO: u32 = 4;
+
+pub struct ImportController {
+    pub kubernetes: Client,
+    pub store: KvClient,
+    pub facts: ClusterFacts,
+    pub objects: LatestObjects,
+    pub is_publisher: watch::Receiver<bool>,
+    /// Objects that Kubernetes refuses, one sentence each.
+    pub problems: watch::Sender<Vec<String>>,
+}
+
+impl ImportController {
+    /// Runs while this replica is the publisher.
+    ///
+    /// # Errors
+    /// If the publisher has ended.
+    pub async fn run(mut self) -> anyhow::Result<Infallible> {
+        let mut is_publisher = self.is_publisher.clone();
+        loop {
+            is_publisher.wait_for(|is_publisher| *is_publisher).await?;
+            tokio::select! {
+                never = self.reconcile_forever() => match never {},
+                is_waiting = async { is_publisher.wait_for(|is_publisher| !is_publisher).await.map(drop) } => is_waiting?,
+            }
+            self.problems.send_replace(Vec::new());
+        }
+    }
+
+    async fn reconcile_forever(&mut self) -> Infallible {
+        let (facts, keyspace) = (&self.facts, &self.facts.origin.keyspace);
+        let mut mesh = PeerExports::open(&self.store).await;
+        let mut writer = Writer::new(self.kubernetes.clone(), facts.has_mcs_api);
+        // Most clusters need none, and they are large.
+        let mut feeds: Option<EndpointFeeds> = None;
+        loop {
+            let latest = self.objects.borrow_and_update().clone();
+            if let Some(objects) = latest.filter(|objects| objects.is_complete) {
+                let began = Instant::now();
+                let imports = if facts.has_mcs_api {
+                    imports(&objects, keyspace, &facts.cidrs, &mesh.exports())
+                } else {
+                    [].into()
+                };
+                let mut desired = desired::of_imports(&objects, facts, &imports);
+                let users = desired::slice_users(&objects, facts.syncs_slices, &imports);
+                if users.is_empty() {
+                    feeds = None;
+                } else if feeds.is_none() {
+                    feeds = Some(EndpointFeeds::open(&self.store).await);
+                }
+                if let Some(feeds) = &mut feeds {
+                    let records = feeds.read(&facts.origin, &mesh, &users);
+                    desired.extend(records.slices(&keyspace.cluster, &users, SystemTime::now()));
+                }
+                let pause = (began.elapsed() * PAUSE_RATIO).clamp(MIN_PAUSE, MAX_INTERVAL);
+                let problems = writer.write(desired, mesh.is_complete()).await;
+                self.problems
+                    .send_if_modified(|known| std::mem::replace(known, problems.clone()) != problems);
+                sleep(pause).await;
+            }
+            let changed = async {
+                tokio::select! {
+                    Ok(()) = self.objects.changed() => {}
+                    () = mesh.changed() => {}
+                    Some(()) = OptionFuture::from(feeds.as_mut().map(EndpointFeeds::changed)) => {}
+                }
+            };
+            let _ = timeout(MAX_INTERVAL, changed).await;
+        }
+    }
+}

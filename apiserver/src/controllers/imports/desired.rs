@@ -1,0 +1,219 @@
+//! The objects of Kubernetes for imports and exports. Pure.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::{
+    ClusterEndpointSlice, ClusterName, ExportedService, IpFamily, NamespacedName, SERVICE_NAME_LABEL,
+    SliceEndpoint,
+};
+use serde_json::{Value, json};
+
+use crate::objects::label_keys::{HEADLESS_LABEL, IMPORT_LABEL, SLICE_MANAGER, SLICE_MANAGER_LABEL};
+use crate::objects::{InvalidExport, Objects, ServiceImport};
+use crate::publish::ClusterFacts;
+
+/// Label and value of the objects that this controller deletes if they are not needed.
+pub(super) const MANAGED_BY: (&str, &str) = ("landbridge.io/managed-by", "import-controller");
+const SOURCE_CLUSTER_LABEL: &str = "multicluster.kubernetes.io/source-cluster";
+/// Gateway controllers find the derived Service by it.
+const DERIVED_ANNOTATION: &str = "multicluster.kubernetes.io/derived-service";
+
+/// In the order in which they are written. A name resolves only when the slices are there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Written {
+    Service,
+    EndpointSlice,
+    ServiceImport,
+    ServiceExport,
+}
+
+/// An object without its kind and name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Content {
+    /// All fields but `status`. Of a `ServiceExport`, it is not written, and only tells its versions apart.
+    pub(super) object: Value,
+    /// Its conditions have no times.
+    pub(super) status: Option<Value>,
+}
+
+pub(super) type Desired = BTreeMap<(Written, NamespacedName), Content>;
+
+/// A service or import that needs endpoint slices.
+#[derive(Debug)]
+pub(super) struct SliceUser<'a> {
+    /// Its name for agents and drains.
+    pub(super) name: NamespacedName,
+    is_headless: bool,
+    /// `None` for a global service. Kubernetes writes the slices with its own pods.
+    pub(super) import: Option<&'a ServiceImport>,
+}
+
+fn condition(kind: &str, is_true: bool, reason: &str, message: &str) -> Value {
+    json!({"type": kind, "status": if is_true { "True" } else { "False" }, "reason": reason, "message": message})
+}
+
+/// Returns all objects but the slices.
+pub(super) fn of_imports(
+    objects: &Objects,
+    facts: &ClusterFacts,
+    imports: &BTreeMap<NamespacedName, ServiceImport>,
+) -> Desired {
+    let mut desired = Desired::new();
+    for (name, import) in imports {
+        let Some(derived) = name.import_name().map(|name| name.shared_name().into_owned()) else { continue };
+        desired.insert((Written::ServiceImport, name.clone()), service_import(objects, import, &derived));
+        // A Service needs a port.
+        if import.blocked_by.is_none() && !import.is_headless() && !import.merged.properties.ports.is_empty()
+        {
+            let labels = json!({MANAGED_BY.0: MANAGED_BY.1, IMPORT_LABEL: name.name});
+            let spec = json!({"type": "ClusterIP", "ipFamilyPolicy": "PreferDualStack", "ports": import.named_ports()});
+            desired.insert(
+                (Written::Service, derived),
+                Content { object: json!({"metadata": {"labels": labels}, "spec": spec}), status: None },
+            );
+        }
+    }
+    for export in objects.service_exports.values().filter(|_| facts.has_mcs_api) {
+        let invalid = export.record(objects, &facts.origin.keyspace, &facts.cidrs).err();
+        let status =
+            Some(json!({"conditions": export_conditions(invalid.as_ref(), imports.get(&export.name))}));
+        let object = json!([export.uid, export.generation, export.has_status]);
+        desired.insert((Written::ServiceExport, export.name.clone()), Content { object, status });
+    }
+    desired
+}
+
+fn service_import(objects: &Objects, import: &ServiceImport, derived: &NamespacedName) -> Content {
+    let ExportedService { mut labels, mut annotations, mut properties, .. } = import.merged.clone();
+    labels.insert(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
+    annotations.remove(DERIVED_ANNOTATION);
+    let mut ips: Vec<IpAddr> = Vec::new();
+    let mut ready = condition("Ready", true, "Ready", "clients can use it");
+    if import.blocked_by.is_some() {
+        ready = condition(
+            "Ready",
+            false,
+            "Failed",
+            &format!("it needs the name of Service {derived}; rename that"),
+        );
+    } else if !import.is_headless() {
+        annotations.insert(DERIVED_ANNOTATION.to_owned(), derived.name.to_string());
+        let service = objects.services.get(derived);
+        ips.extend(
+            service
+                .iter()
+                .flat_map(|service| service.cluster_ips.given())
+                .filter(|ip| import.has_family(IpFamily::of(*ip))),
+        );
+        ips.sort_by_key(|ip| properties.ip_families.iter().position(|family| *family == IpFamily::of(*ip)));
+        properties.ip_families = ips.iter().copied().map(IpFamily::of).collect();
+        if service.is_none() {
+            ready = condition(
+                "Ready",
+                false,
+                "Pending",
+                &format!("it waits for the address of Service {derived}"),
+            );
+        } else if ips.is_empty() {
+            ready = condition(
+                "Ready",
+                false,
+                "IPFamilyNotSupported",
+                "this cluster has no service CIDR of its IP family",
+            );
+        }
+    }
+    let mut spec = json!(properties);
+    spec["ips"] = json!(ips);
+    let mut clusters: Vec<_> = import.exports.iter().map(|(cluster, _)| cluster).collect();
+    clusters.sort_unstable();
+    let clusters: Vec<_> = clusters.iter().map(|cluster| json!({"cluster": cluster})).collect();
+    Content {
+        object: json!({"metadata": {"labels": labels, "annotations": annotations}, "spec": spec}),
+        status: Some(json!({"clusters": clusters, "endpointSliceObjects": "Present", "conditions": [ready]})),
+    }
+}
+
+fn export_conditions(invalid: Option<&InvalidExport>, import: Option<&ServiceImport>) -> Vec<Value> {
+    if let Some(invalid) = invalid {
+        return vec![
+            condition("Valid", false, invalid.reason(), &invalid.to_string()),
+            condition("Ready", false, "Failed", "it is not valid"),
+        ];
+    }
+    let conflicts = import.map(ServiceImport::conflicts).unwrap_or_default();
+    let (reasons, messages): (Vec<_>, Vec<_>) =
+        conflicts.into_iter().map(|conflict| (conflict.reason, conflict.message)).unzip();
+    vec![
+        condition("Valid", true, "Valid", "its Service can be exported"),
+        condition("Ready", true, "Exported", "connected clusters can import it"),
+        if reasons.is_empty() {
+            condition("Conflict", false, "NoConflicts", "all exports agree")
+        } else {
+            condition("Conflict", true, &reasons.join(","), &messages.join("; "))
+        },
+    ]
+}
+
+pub(super) fn slice_users<'a>(
+    objects: &Objects,
+    syncs_slices: bool,
+    imports: &'a BTreeMap<NamespacedName, ServiceImport>,
+) -> Vec<SliceUser<'a>> {
+    let imports =
+        imports.iter().filter(|(_, import)| import.blocked_by.is_none()).filter_map(|(name, import)| {
+            Some(SliceUser {
+                name: name.import_name()?,
+                is_headless: import.is_headless(),
+                import: Some(import),
+            })
+        });
+    let services = objects.services.values().filter(|service| syncs_slices && service.syncs_slices);
+    let services = services.map(|service| SliceUser {
+        name: service.name.clone(),
+        is_headless: service.cluster_ips.is_headless(),
+        import: None,
+    });
+    imports.chain(services).collect()
+}
+
+impl SliceUser<'_> {
+    /// Returns the object for a slice with backends in `cluster`.
+    pub(super) fn slice(&self, cluster: &ClusterName, slice: &ClusterEndpointSlice) -> Content {
+        let mut labels = json!({MANAGED_BY.0: MANAGED_BY.1, SLICE_MANAGER_LABEL: SLICE_MANAGER, SOURCE_CLUSTER_LABEL: cluster});
+        if let Some(import) = self.import {
+            labels[IMPORT_LABEL] = json!(import.merged.name.name);
+        }
+        if self.import.is_none() || !self.is_headless {
+            labels[SERVICE_NAME_LABEL] = json!(slice.service);
+        }
+        if self.is_headless {
+            labels[HEADLESS_LABEL] = json!("");
+        }
+        let endpoints = slice.endpoints.iter().map(|SliceEndpoint { address, hostname, zone, .. }| {
+            let mut endpoint = json!({"addresses": [address], "conditions": {"ready": true, "serving": true, "terminating": false}});
+            for (field, value) in [("hostname", hostname.as_ref()), ("zone", zone.as_ref().map(|zone| &zone.zone))] {
+                if let Some(value) = value {
+                    endpoint[field] = json!(value);
+                }
+            }
+            endpoint
+        });
+        let ports = slice.ports.iter().map(|(name, port)| {
+            let declared = self
+                .import
+                .iter()
+                .flat_map(|import| &import.merged.properties.ports)
+                .find(|port| port.name == *name);
+            let mut port = json!({"name": name, "protocol": port.protocol, "port": port.port});
+            if let Some(protocol) = declared.and_then(|port| port.app_protocol.as_ref()) {
+                port["appProtocol"] = json!(protocol);
+            }
+            port
+        });
+        let (endpoints, ports): (Value, Value) = (endpoints.collect(), ports.collect());
+        let object = json!({"metadata": {"labels": labels}, "addressType": slice.family, "endpoints": endpoints, "ports": ports});
+        Content { object, status: None }
+    }
+}

@@ -1,0 +1,123 @@
+//! `ServiceExport` of the MCS API (KEP-1645).
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use landbridge_kvstore_schema::{ExportedService, IpFamily, Keyspace, NamespacedName};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::addresses::ClusterCidrs;
+use super::fields::{FieldError, FieldPath, Warnings, namespaced_name};
+use super::policy::parse;
+use super::{ClusterIps, Objects, RequestedAddress, Service};
+
+/// The start of the year 9000. A manifest needs no `creationTimestamp`, and then is younger than all that have one.
+const WITHOUT_TIMESTAMP: Duration = Duration::from_hours(61_623_720);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceExport {
+    /// That of its Service, too.
+    pub name: NamespacedName,
+    pub uid: Option<String>,
+    pub generation: Option<i64>,
+    pub created: SystemTime,
+    /// Whether any controller has written conditions.
+    pub has_status: bool,
+    spec: ExportSpec,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+struct ExportSpec {
+    exported_labels: BTreeMap<String, String>,
+    exported_annotations: BTreeMap<String, String>,
+}
+
+/// Why a service is not exported.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidExport {
+    #[error("there is no Service with its name; create one")]
+    NoService,
+    #[error("its Service has the type ExternalName; use ClusterIP")]
+    InvalidServiceType,
+    #[error(
+        "its namespace is hidden from other clusters; remove the annotation clustermesh.cilium.io/global"
+    )]
+    NamespaceNotGlobal,
+    #[error("other clusters would refuse it: {0}")]
+    InvalidService(String),
+}
+
+impl InvalidExport {
+    /// For the condition `Valid`.
+    pub const fn reason(&self) -> &'static str {
+        match self {
+            Self::NoService => "NoService",
+            Self::InvalidServiceType => "InvalidServiceType",
+            Self::NamespaceNotGlobal => "NamespaceNotGlobal",
+            Self::InvalidService(_) => "InvalidService",
+        }
+    }
+}
+
+impl ServiceExport {
+    /// # Errors
+    /// [`FieldError`] with the first invalid field.
+    pub fn from_kubernetes(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
+        let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
+        let spec: Option<ExportSpec> = parse(&FieldPath::of(&["spec"]), &object["spec"])?;
+        let created =
+            metadata.creation_timestamp.as_ref().and_then(|time| u64::try_from(time.0.as_second()).ok());
+        Ok(Self {
+            name: namespaced_name(&metadata)?,
+            uid: metadata.uid,
+            generation: metadata.generation,
+            created: SystemTime::UNIX_EPOCH + created.map_or(WITHOUT_TIMESTAMP, Duration::from_secs),
+            has_status: !object["status"]["conditions"][0].is_null(),
+            spec: spec.unwrap_or_default(),
+        })
+    }
+
+    /// Returns the record that the cluster of `keyspace` publishes.
+    ///
+    /// # Errors
+    /// [`InvalidExport`]
+    pub fn record(
+        &self,
+        objects: &Objects,
+        keyspace: &Keyspace,
+        cidrs: &ClusterCidrs,
+    ) -> Result<ExportedService, InvalidExport> {
+        let service = objects.services.get(&self.name).ok_or(InvalidExport::NoService)?;
+        if service.cluster_ips == ClusterIps::EXTERNAL_NAME {
+            return Err(InvalidExport::InvalidServiceType);
+        }
+        if !objects.is_global(&self.name.namespace) {
+            return Err(InvalidExport::NamespaceNotGlobal);
+        }
+        let mut record = ExportedService {
+            name: self.name.clone(),
+            created: self.created,
+            labels: self.spec.exported_labels.clone(),
+            annotations: self.spec.exported_annotations.clone(),
+            properties: (*service.properties).clone(),
+        };
+        if !objects.has_control_plane {
+            record.properties.ip_families = assigned_families(service, cidrs);
+        }
+        // All clusters have to merge the same exports.
+        let as_read = ExportedService::decode(keyspace, &self.name, &record.encode(keyspace));
+        as_read.map_err(|error| InvalidExport::InvalidService(error.rejection.to_string()))
+    }
+}
+
+/// Returns the families of the cluster IPs that a service of a manifest gets.
+fn assigned_families(service: &Service, cidrs: &ClusterCidrs) -> Vec<IpFamily> {
+    let ips =
+        if cidrs.services.is_some() { service.cluster_ips } else { service.cluster_ips.in_ipv6_cluster() };
+    let ipv4 = ips.ipv4 != RequestedAddress::None && cidrs.services.is_some();
+    let ipv6 = ips.ipv6 != RequestedAddress::None && cidrs.services6.is_some();
+    [ipv4.then_some(IpFamily::V4), ipv6.then_some(IpFamily::V6)].into_iter().flatten().collect()
+}

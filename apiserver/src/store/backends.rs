@@ -1,0 +1,156 @@
+//! The ready backends of services in all clusters, and whether clients can use them. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::{
+    ClusterName, IpPrefix, LocalService, NamespacedName, Node, NodeReport, ObjectName, count_backends,
+};
+
+/// The ready backends of each service.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Backends(pub(crate) BTreeMap<NamespacedName, BTreeMap<ClusterName, Vec<Backend>>>);
+
+/// One address of a ready backend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Backend {
+    pub(crate) address: IpAddr,
+    /// In a peer, it is known only if some of its nodes are drained or unreachable.
+    pub(crate) node: Option<ObjectName>,
+    pub(crate) is_reachable: bool,
+}
+
+/// The nodes that more than half of this cluster's nodes cannot reach.
+///
+/// A node that a report leaves out is reachable, unless no node of its cluster is.
+#[derive(Debug, Default)]
+pub(crate) struct UnreachableNodes<'a>(BTreeMap<&'a ClusterName, BTreeSet<Option<&'a ObjectName>>>);
+
+impl Backends {
+    /// Returns the backends in this cluster.
+    pub(crate) fn own(
+        cluster: &ClusterName,
+        services: &BTreeMap<NamespacedName, LocalService>,
+        unreachable: &UnreachableNodes<'_>,
+    ) -> Self {
+        let of_service = |(name, service): (&NamespacedName, &LocalService)| {
+            let ready = service.all_backends().filter(|(_, backend)| backend.ready);
+            let ready = ready.map(|(address, backend)| Backend {
+                address: *address,
+                node: backend.node.clone(),
+                is_reachable: !backend.node.as_ref().is_some_and(|node| unreachable.contains(cluster, node)),
+            });
+            (name.clone(), [(cluster.clone(), ready.collect())].into())
+        };
+        Self(services.iter().map(of_service).collect())
+    }
+
+    /// Adds the backends of services in a peer. `nodes` are those of the peer, if they are needed.
+    pub(crate) fn add_peer(
+        &mut self,
+        peer: &ClusterName,
+        services: Vec<(NamespacedName, Vec<IpAddr>)>,
+        nodes: &[Node],
+        unreachable: &UnreachableNodes<'_>,
+    ) {
+        let mut ranges: BTreeMap<IpAddr, (IpPrefix, &ObjectName)> = BTreeMap::new();
+        for node in nodes {
+            let hosts = node.addresses.iter().map(|address| IpPrefix::host(address.ip));
+            // The search below needs ranges that do not overlap.
+            let hosts = hosts.filter(|host| !node.pod_cidrs().any(|cidr| cidr.contains(host.network())));
+            ranges.extend(node.pod_cidrs().chain(hosts).map(|range| (range.network(), (range, &node.name))));
+        }
+        let is_down = !nodes.is_empty() && nodes.iter().all(|node| unreachable.contains(peer, &node.name));
+        let backend = |address: IpAddr| {
+            let range = ranges.range(..=address).next_back().map(|(_, range)| range);
+            let node = range.filter(|(range, _)| range.contains(address)).map(|(_, node)| *node);
+            let is_reachable = !node.map_or(is_down, |node| unreachable.contains(peer, node));
+            Backend { address, node: node.cloned(), is_reachable }
+        };
+        for (name, addresses) in services {
+            self.0
+                .entry(name)
+                .or_default()
+                .insert(peer.clone(), addresses.into_iter().map(backend).collect());
+        }
+    }
+
+    /// Returns the healthy backends of a service: they are ready, and their node is reachable.
+    pub(crate) fn healthy(&self, service: &NamespacedName) -> impl Iterator<Item = (&ClusterName, &Backend)> {
+        let clusters = self.0.get(service).into_iter().flatten();
+        let all =
+            clusters.flat_map(|(cluster, backends)| backends.iter().map(move |backend| (cluster, backend)));
+        all.filter(|(_, backend)| backend.is_reachable)
+    }
+
+    /// Counts the healthy backends that `is_wanted`, in each cluster that has the service.
+    pub(crate) fn count(
+        &self,
+        service: &NamespacedName,
+        is_wanted: impl Fn(&ClusterName, &Backend) -> bool,
+    ) -> BTreeMap<ClusterName, u32> {
+        let count = |(cluster, backends): (&ClusterName, &Vec<Backend>)| {
+            let wanted =
+                backends.iter().filter(|backend| backend.is_reachable && is_wanted(cluster, backend));
+            let count = count_backends(wanted.map(|backend| &backend.address));
+            (cluster.clone(), u32::try_from(count).unwrap_or(u32::MAX))
+        };
+        self.0.get(service).into_iter().flatten().map(count).collect()
+    }
+}
+
+impl<'a> UnreachableNodes<'a> {
+    pub(crate) fn new(reports: &'a BTreeMap<ObjectName, NodeReport>) -> Self {
+        // `None` stands for all nodes of the cluster.
+        let mut failures: BTreeMap<(&ClusterName, Option<&ObjectName>), usize> = BTreeMap::new();
+        for report in reports.values() {
+            for (cluster, paths) in &report.paths {
+                let unreachable =
+                    paths.iter().filter(|(_, path)| !path.reachable).map(|(node, _)| Some(node));
+                let is_down =
+                    report.omitted_paths.contains_key(cluster) && paths.values().all(|path| !path.reachable);
+                for node in unreachable.chain(is_down.then_some(None)) {
+                    *failures.entry((cluster, node)).or_default() += 1;
+                }
+            }
+        }
+        let mut nodes = Self::default();
+        for ((cluster, node), _) in failures.into_iter().filter(|(_, count)| count * 2 > reports.len()) {
+            nodes.0.entry(cluster).or_default().insert(node);
+        }
+        nodes
+    }
+
+    pub(crate) fn has_any_of(&self, cluster: &ClusterName) -> bool {
+        self.0.contains_key(cluster)
+    }
+
+    fn contains(&self, cluster: &ClusterName, node: &ObjectName) -> bool {
+        self.0.get(cluster).is_some_and(|nodes| nodes.contains(&None) || nodes.contains(&Some(node)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_kvstore_schema::PathReport;
+
+    use super::*;
+
+    #[test]
+    fn all_nodes_of_a_large_dead_cluster_are_unreachable_although_reports_name_only_some() {
+        let peer = ClusterName::new("b").unwrap();
+        let node = |number| ObjectName::new(&format!("node-{number}")).unwrap();
+        for replying in [0, 1] {
+            let path = |number| PathReport {
+                reachable: number < replying,
+                round_trip_micros: 1,
+                ..PathReport::default()
+            };
+            let paths = (0..100).map(|number| (node(number), path(number))).collect();
+            let mut report = NodeReport { paths: [(peer.clone(), paths)].into(), ..NodeReport::default() };
+            report.limit_paths();
+            let reports = [(node(0), report)].into();
+            assert_eq!(UnreachableNodes::new(&reports).contains(&peer, &node(99)), replying == 0);
+        }
+    }
+}

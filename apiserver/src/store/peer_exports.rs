@@ -1,0 +1,79 @@
+//! The connected clusters, and the services that they export through the MCS API.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use landbridge_kvstore_client::{KeyValue, KvClient};
+use landbridge_kvstore_schema::{
+    ClusterName, ExportedService, Keyspace, Kind, LandbridgeRecord, Layout, Peer, RecordName, SYNCED_PREFIX,
+};
+
+use super::RecordFeed;
+use crate::objects::service_import::Exports;
+
+pub(crate) struct PeerExports {
+    peers: RecordFeed<(ClusterName, Peer)>,
+    canaries: RecordFeed<()>,
+    exports: RecordFeed<(ClusterName, Arc<ExportedService>)>,
+    /// `None` after a change.
+    by_service: Option<Arc<Exports>>,
+}
+
+impl PeerExports {
+    /// Waits until all records were read once.
+    pub(crate) async fn open(client: &KvClient) -> Self {
+        let peer = |found: &KeyValue| {
+            Some((found.key.rsplit('/').next()?.parse().ok()?, Peer::decode(&found.key, &found.value).ok()?))
+        };
+        let export = |found: &KeyValue| {
+            let (keyspace, RecordName::ServiceExport(name)) = Layout::Cache.parse(&found.key)? else {
+                return None;
+            };
+            let export = ExportedService::decode(&keyspace, &name, &found.value).ok()?;
+            Some((keyspace.cluster, Arc::new(export)))
+        };
+        Self {
+            peers: RecordFeed::open(client, &Peer::prefix(), peer).await,
+            canaries: RecordFeed::open(client, &SYNCED_PREFIX, |_| Some(())).await,
+            exports: RecordFeed::open(client, &Layout::Cache.prefix_of(Kind::ServiceExports), export).await,
+            by_service: None,
+        }
+    }
+
+    /// Cancel safe.
+    pub(crate) async fn changed(&mut self) {
+        tokio::select! {
+            () = self.peers.changed() => {}
+            () = self.canaries.changed() => {}
+            () = self.exports.changed() => self.by_service = None,
+        }
+    }
+
+    pub(crate) fn peers(&self) -> impl Iterator<Item = &(ClusterName, Peer)> {
+        self.peers.records().values()
+    }
+
+    /// Whether all exports are known. They are not if the store has lost its data, and a peer has not responded since.
+    pub(crate) fn is_complete(&self) -> bool {
+        let mut confirmed = self.peers().filter(|(_, peer)| peer.unconfirmed_until.is_none());
+        confirmed.all(|(name, _)| {
+            self.canaries.records().contains_key(&Keyspace::cache(name.clone()).canary(Kind::Services))
+        })
+    }
+
+    /// Returns the same value as before if no export has changed.
+    pub(crate) fn exports(&mut self) -> Arc<Exports> {
+        // A canary is written after the records, but has a feed of its own.
+        if self.exports.catch_up() {
+            self.by_service = None;
+        }
+        let by_service = self.by_service.get_or_insert_with(|| {
+            let mut all: Exports = BTreeMap::new();
+            for (cluster, export) in self.exports.records().values() {
+                all.entry(export.name.clone()).or_default().insert(cluster.clone(), Arc::clone(export));
+            }
+            Arc::new(all)
+        });
+        Arc::clone(by_service)
+    }
+}

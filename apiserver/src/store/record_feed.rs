@@ -1,0 +1,71 @@
+//! Records of the local store for one task, which need not be copied at each change.
+
+use std::collections::BTreeMap;
+
+use futures_util::FutureExt as _;
+use landbridge_kvstore_client::{Feed, FeedEvent, KeyValue, KvClient};
+
+/// The records under one prefix.
+pub(crate) struct RecordFeed<T> {
+    feed: Feed,
+    decode: fn(&KeyValue) -> Option<T>,
+    records: BTreeMap<String, T>,
+}
+
+impl<T: PartialEq> RecordFeed<T> {
+    /// Waits for the first list. Records that `decode` refuses are left out.
+    pub(crate) async fn open(
+        client: &KvClient,
+        prefix: &(impl ToString + Sync),
+        decode: fn(&KeyValue) -> Option<T>,
+    ) -> Self {
+        let mut this = Self { feed: client.feed(&prefix.to_string()), decode, records: BTreeMap::new() };
+        loop {
+            match this.next().await {
+                FeedEvent::Synced { .. } => return this,
+                event => drop(this.apply(event)),
+            }
+        }
+    }
+
+    /// By key.
+    pub(crate) const fn records(&self) -> &BTreeMap<String, T> {
+        &self.records
+    }
+
+    /// Waits until a decoded record is different, and applies all changes that have arrived. Cancel safe.
+    pub(crate) async fn changed(&mut self) {
+        loop {
+            let event = self.next().await;
+            if self.apply(event) | self.catch_up() {
+                return;
+            }
+        }
+    }
+
+    /// Applies the changes that have arrived. Returns whether a record is different.
+    pub(crate) fn catch_up(&mut self) -> bool {
+        let mut is_changed = false;
+        while let Some(Some(event)) = self.feed.next().now_or_never() {
+            is_changed |= self.apply(event);
+        }
+        is_changed
+    }
+
+    async fn next(&mut self) -> FeedEvent {
+        // A feed ends only with the runtime.
+        let Some(event) = self.feed.next().await else { return std::future::pending().await };
+        event
+    }
+
+    fn apply(&mut self, event: FeedEvent) -> bool {
+        let (record, key) = match event {
+            FeedEvent::Upsert(found) => ((self.decode)(&found), found.key),
+            FeedEvent::Delete { key, .. } => (None, key),
+            _ => return false,
+        };
+        let is_changed = self.records.remove(&key) != record;
+        self.records.extend(record.map(|record| (key, record)));
+        is_changed
+    }
+}

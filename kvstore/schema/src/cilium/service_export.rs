@@ -1,0 +1,299 @@
+//! The record of a service that is exported through the MCS API (KEP-1645), and the names of its import.
+//!
+//! ```text
+//! ServiceExport shop/web ─► ExportedService shop/web           ports and settings, which each cluster merges
+//!                           ClusterService shop/derived-<hash>  backends, under Cilium's name
+//!                           LocalService shop/web.clusterset    the import, for agents and commands
+//! ```
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::num::NonZeroU16;
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::cilium::go_json::{self, Zero};
+use crate::{
+    Excerpt, Keyspace, NamespacedName, ObjectName, Protocol, RecordError, RecordName, Rejection, rfc3339,
+};
+
+/// No Service has a dot in its name.
+const IMPORT_SUFFIX: &str = ".clusterset";
+const DERIVED_PREFIX: &str = "derived-";
+/// A name of a Service is a DNS label.
+const MAX_NAME_BYTES: usize = 63;
+const MAX_PORTS: usize = 100;
+
+/// The export of a service by one cluster (`MCSAPIServiceSpec` in Cilium's `pkg/clustermesh/mcsapi/types`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExportedService {
+    pub name: NamespacedName,
+    /// When the `ServiceExport` was created, in whole seconds. In a conflict, the oldest one wins.
+    pub created: SystemTime,
+    /// For the `ServiceImport`.
+    pub labels: BTreeMap<String, String>,
+    pub annotations: BTreeMap<String, String>,
+    pub properties: ServiceProperties,
+}
+
+/// The fields that a `ServiceImport` takes from a Service. It has the same JSON as its `spec`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServiceProperties {
+    pub ports: Vec<ExportedPort>,
+    #[serde(rename = "type")]
+    pub import_type: ImportType,
+    pub session_affinity: SessionAffinity,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_affinity_config: Option<SessionAffinityConfig>,
+    /// The preferred one first. Empty from Cilium before 1.19, which means all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ip_families: Vec<IpFamily>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub internal_traffic_policy: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traffic_distribution: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ExportedPort {
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    pub protocol: Protocol,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app_protocol: Option<String>,
+    pub port: NonZeroU16,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ImportType {
+    #[default]
+    #[serde(rename = "ClusterSetIP")]
+    ClusterSetIp,
+    Headless,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SessionAffinity {
+    #[default]
+    None,
+    #[serde(rename = "ClientIP")]
+    ClientIp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SessionAffinityConfig {
+    #[serde(rename = "clientIP", rename_all = "camelCase")]
+    ClientIp { timeout_seconds: u32 },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum IpFamily {
+    #[serde(rename = "IPv4")]
+    V4,
+    #[serde(rename = "IPv6")]
+    V6,
+}
+
+impl IpFamily {
+    pub const fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+
+    /// As Kubernetes writes it.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::V4 => "IPv4",
+            Self::V6 => "IPv6",
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Wire {
+    cluster: String,
+    name: String,
+    namespace: String,
+    #[serde(default, skip_serializing_if = "Zero::is_zero")]
+    annotations: Zero<BTreeMap<String, String>>,
+    #[serde(default, skip_serializing_if = "Zero::is_zero")]
+    labels: Zero<BTreeMap<String, String>>,
+    export_creation_timestamp: String,
+    #[serde(flatten)]
+    properties: ServiceProperties,
+}
+
+impl ExportedService {
+    /// Larger values are refused.
+    pub const MAX_BYTES: usize = 64 << 10;
+
+    pub fn record_name(&self) -> RecordName {
+        RecordName::ServiceExport(self.name.clone())
+    }
+
+    /// Encodes the record for the cluster of `keyspace`.
+    pub fn encode(&self, keyspace: &Keyspace) -> Vec<u8> {
+        go_json::encode(&Wire {
+            cluster: keyspace.cluster.to_string(),
+            name: self.name.name.to_string(),
+            namespace: self.name.namespace.to_string(),
+            annotations: Zero(self.annotations.clone()),
+            labels: Zero(self.labels.clone()),
+            export_creation_timestamp: rfc3339(self.created),
+            properties: self.properties.clone(),
+        })
+    }
+
+    /// Decodes the record that the cluster of `keyspace` published under `name`.
+    ///
+    /// Stricter than Cilium: it refuses what no Service can have, because the oldest export decides for all clusters.
+    ///
+    /// # Errors
+    /// [`RecordError`] with the reason.
+    pub fn decode(keyspace: &Keyspace, name: &NamespacedName, value: &[u8]) -> Result<Self, RecordError> {
+        let export =
+            go_json::decode(value, Self::MAX_BYTES).and_then(|wire: Wire| wire.validated(keyspace, name));
+        export.map_err(|rejection| RecordError {
+            key: keyspace.key(&RecordName::ServiceExport(name.clone())),
+            rejection,
+        })
+    }
+}
+
+impl Wire {
+    fn validated(self, keyspace: &Keyspace, name: &NamespacedName) -> Result<ExportedService, Rejection> {
+        Rejection::check_cluster("cluster", &self.cluster, &keyspace.cluster)?;
+        Rejection::check_key("namespace", &self.namespace, name.namespace.as_str())?;
+        Rejection::check_key("name", &self.name, name.name.as_str())?;
+        let invalid = |field, value: &str| Rejection::InvalidField { field, value: Excerpt::new(value) };
+        if name.import_name().is_none() {
+            return Err(invalid("name", &self.name));
+        }
+        let time = &self.export_creation_timestamp;
+        let created = humantime::parse_rfc3339(time).map_err(|_| invalid("exportCreationTimestamp", time))?;
+        let ServiceProperties { ports, session_affinity_config, internal_traffic_policy, .. } =
+            &self.properties;
+        let mut names = BTreeSet::new();
+        let is_label =
+            |name: &str| name.len() <= MAX_NAME_BYTES && !name.contains('.') && ObjectName::new(name).is_ok();
+        for ExportedPort { name, protocol, .. } in ports {
+            if !names.insert(name)
+                || names.len() > MAX_PORTS
+                || *protocol == Protocol::Any
+                || !(name.is_empty() || is_label(name))
+            {
+                return Err(invalid("ports", name));
+            }
+        }
+        if let Some(SessionAffinityConfig::ClientIp { timeout_seconds: seconds @ (0 | 86_401..) }) =
+            session_affinity_config
+        {
+            return Err(invalid("sessionAffinityConfig", &seconds.to_string()));
+        }
+        if let Some(policy) =
+            internal_traffic_policy.as_deref().filter(|policy| !["Cluster", "Local"].contains(policy))
+        {
+            return Err(invalid("internalTrafficPolicy", policy));
+        }
+        let Self { labels: Zero(labels), annotations: Zero(annotations), properties, .. } = self;
+        if let Some((key, value)) =
+            labels.iter().find(|(key, value)| !is_key(key) || !(value.is_empty() || is_segment(value)))
+        {
+            return Err(invalid("labels", &format!("{key}={value}")));
+        }
+        if let Some(key) = annotations.keys().find(|key| !is_key(&key.to_lowercase())) {
+            return Err(invalid("annotations", key));
+        }
+        Ok(ExportedService { name: name.clone(), created, labels, annotations, properties })
+    }
+}
+
+/// Whether Kubernetes accepts the key of a label or annotation (`IsQualifiedName`).
+fn is_key(key: &str) -> bool {
+    key.split_once('/')
+        .map_or_else(|| is_segment(key), |(prefix, name)| ObjectName::new(prefix).is_ok() && is_segment(name))
+}
+
+fn is_segment(text: &str) -> bool {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric();
+    text.len() <= MAX_NAME_BYTES
+        && text.starts_with(is_plain)
+        && text.ends_with(is_plain)
+        && text.chars().all(|letter| is_plain(letter) || "-_.".contains(letter))
+}
+
+impl NamespacedName {
+    /// Returns the name of the import of this service: `web.clusterset` for `web`. `None` if no Service can have this name.
+    pub fn import_name(&self) -> Option<Self> {
+        let name =
+            Some(self.name.as_str()).filter(|name| name.len() <= MAX_NAME_BYTES && !name.contains('.'))?;
+        self.renamed(&format!("{name}{IMPORT_SUFFIX}"))
+    }
+
+    /// The reverse of [`Self::import_name`]. `None` unless this is the name of an import.
+    pub fn exported_name(&self) -> Option<Self> {
+        self.renamed(self.name.as_str().strip_suffix(IMPORT_SUFFIX)?)
+    }
+
+    /// Returns the name of the [`ClusterService`](crate::ClusterService) records with the backends of this service.
+    ///
+    /// That is its own name, except for an import. Cilium names these by the first characters of a hash
+    /// (`pkg/clustermesh/mcsapi`).
+    pub fn shared_name(&self) -> Cow<'_, Self> {
+        let derived = self.exported_name().and_then(|exported| {
+            let hash = data_encoding::BASE32_DNSSEC.encode(&Sha256::digest(exported.to_string()));
+            self.renamed(&format!("{DERIVED_PREFIX}{}", &hash[..10]))
+        });
+        derived.map_or(Cow::Borrowed(self), Cow::Owned)
+    }
+
+    /// Whether this may be the [`Self::shared_name`] of an import.
+    pub fn is_derived(&self) -> bool {
+        self.name.as_str().starts_with(DERIVED_PREFIX)
+    }
+
+    fn renamed(&self, name: &str) -> Option<Self> {
+        Some(Self { namespace: self.namespace.clone(), name: ObjectName::new(name).ok()? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RECORD: &str = r#"{"cluster":"paris","name":"cart","namespace":"shop","labels":{"tier":"web"},"exportCreationTimestamp":"2026-10-01T08:00:00Z","ports":[{"name":"http","protocol":"TCP","port":80}],"type":"ClusterSetIP","sessionAffinity":"ClientIP","sessionAffinityConfig":{"clientIP":{"timeoutSeconds":10}},"ipFamilies":["IPv4"],"internalTrafficPolicy":"Cluster"}"#;
+
+    #[test]
+    fn exports_have_the_fields_of_cilium_and_only_valid_values() {
+        let (paris, name) = (Keyspace::state("paris".parse().unwrap()), "shop/cart".parse().unwrap());
+        let decode = |text: &str| ExportedService::decode(&paris, &name, text.as_bytes());
+        assert_eq!(decode(RECORD).unwrap().encode(&paris), RECORD.as_bytes());
+        for (valid, invalid) in [
+            ("paris", "lyon"),
+            ("2026-10-01T08:00:00Z", ""),
+            (":80", ":0"),
+            ("http", "HTTP"),
+            ("TCP", "ANY"),
+            ("}],", r#"},{"name":"http","protocol":"UDP","port":80}],"#),
+            (":10", ":0"),
+            (r#""Cluster""#, r#""Near""#),
+        ] {
+            assert!(decode(&RECORD.replace(valid, invalid)).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn an_import_has_the_backends_under_the_name_of_cilium() {
+        let service: NamespacedName = "default/web".parse().unwrap();
+        let import = service.import_name().unwrap();
+        assert_eq!(import.to_string(), "default/web.clusterset");
+        assert_eq!(import.shared_name().to_string(), "default/derived-gapqrqeg1j");
+        assert_eq!((import.exported_name().as_ref(), &*service.shared_name()), (Some(&service), &service));
+        assert_eq!(import.import_name(), None);
+    }
+}
