@@ -13,6 +13,9 @@ use crate::peer;
 
 const ZONES: [(&str, &str); 5] = [("a2", "x"), ("a3", "x"), ("a4", "x"), ("a5", "y"), ("a6", "z")];
 const MARKER: &str = "-secret-";
+const FOREIGN_CRD: &str = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: ciliumcidrgroups.cilium.io},
+  spec: {group: cilium.io, scope: Cluster, names: {kind: CiliumCIDRGroup, plural: ciliumcidrgroups},
+    versions: [{name: v2, served: true, storage: true, schema: {openAPIV3Schema: {type: object, properties: {spec: {type: object}}}}}]}}";
 /// The service has backends only in the peer.
 const PODS: &str = r#"
 {apiVersion: v1, kind: Namespace, metadata: {name: shop}}
@@ -40,7 +43,8 @@ pub(super) fn take_effect(lab: &Lab, cluster: &Kubernetes) {
     let files =
         format!("--from-file=etcd-client-ca.crt={ca},etcd-client.crt={certificate},etcd-client.key={key}");
     kubectl(cluster, &format!("create secret generic landbridge-etcd-secrets {NAMESPACE} {files}"));
-    cluster.apply(&POLICY_CRDS[0].replace("toNodes:", "toOthers:")).unwrap();
+    // Helm must leave it as it is.
+    cluster.apply(FOREIGN_CRD).unwrap();
     let ranges =
         json!({"clusterPoolIPv4PodCIDRList": ["10.1.0.0/16"], "clusterPoolIPv6PodCIDRList": ["fd10:1::/32"]});
     install(
@@ -64,9 +68,9 @@ pub(super) fn take_effect(lab: &Lab, cluster: &Kubernetes) {
     let data = String::from_utf8(data.stdout).unwrap();
     assert!(data.contains("pki") && !data.contains("store"), "{data}");
     expect(cluster, "the CRD to be reported", || {
-        clusterctl(cluster, "status").is_err_and(|status| status.contains("lacks spec.egress[].toNodes"))
+        clusterctl(cluster, "status").is_err_and(|status| status.contains("lacks spec.externalCIDRs"))
     });
-    cluster.apply(POLICY_CRDS[0]).unwrap();
+    cluster.apply(POLICY_CRDS[2]).unwrap();
 
     cluster.apply(PODS).unwrap();
     cluster.wait_for("condition=Ready", &["pod/client", "pod/server"]).unwrap();

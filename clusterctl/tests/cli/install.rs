@@ -102,7 +102,7 @@ fn helm_renders_the_same_objects() {
             String::from_utf8(output.stdout).unwrap()
         };
         run(&["lint", "--strict"]);
-        let by_helm = objects(&run(&["template", "landbridge", "--namespace", "landbridge-system"]));
+        let mut by_helm = objects(&run(&["template", "landbridge", "--namespace", "landbridge-system"]));
         let mut printed = objects(&succeed(&["install", "--print", "--values", path, "--set", &values]));
         // Helm creates these on its own.
         let is_own = |name: &str| {
@@ -110,6 +110,12 @@ fn helm_renders_the_same_objects() {
                 .iter()
                 .any(|kind| name.starts_with(kind))
         };
+        let kept = by_helm.extract_if(.., |name, _| name.starts_with("CustomResource"));
+        assert_eq!(
+            kept.filter(|(_, crd)| crd["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep")
+                .count(),
+            5
+        );
         printed.retain(|name, _| !is_own(name));
         assert_eq!(by_helm, printed);
     }

@@ -1,0 +1,1 @@
+../../crds/multicluster.x-k8s.io_serviceexports.yaml
