@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config, Error};
@@ -20,6 +21,11 @@ pub(crate) fn read_kubeconfig(path: Option<&Path>) -> anyhow::Result<Kubeconfig>
             .with_context(|| format!("--kubeconfig: cannot use {}", path.display())),
         None => Kubeconfig::read().context("cannot read a kubeconfig; set --kubeconfig or KUBECONFIG"),
     }
+}
+
+pub(crate) fn is_pod_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 /// A client, and the entries of the kubeconfig that it uses.

@@ -17,6 +17,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio_rustls::TlsConnector;
 
 use super::Connection;
+use crate::client::kubernetes::is_pod_ready;
 use crate::client::kubernetes::{NotInstalled, api_error, namespace_of};
 
 /// The `ClusterRoleBinding` of the apiserver in the chart.
@@ -42,7 +43,7 @@ impl ApiserverPod {
             Api::<Pod>::namespaced(client.clone(), &namespace).list(&running).await.map_err(api_error)?;
         // A replica that is not ready may wait for the others.
         let running = pods.into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
-        let pod = running.max_by_key(is_ready).context(
+        let pod = running.max_by_key(is_pod_ready).context(
             "it has no running pod of landbridge-apiserver: use `clusterctl install --wait`, or look at its deployment",
         )?;
         Ok(Self { client, namespace, name: pod.name_any() })
@@ -110,9 +111,4 @@ impl ApiserverPod {
         let status = created?.status;
         status.map(|status| status.token).context("Kubernetes has returned no token")
     }
-}
-
-fn is_ready(pod: &Pod) -> bool {
-    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.into_iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }

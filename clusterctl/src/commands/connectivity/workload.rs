@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::plan::{TestCluster, TestPod};
 use super::probe::{GUARDED_PORT, OPEN_PORT, Probe};
 use crate::client::contexts::Access;
+use crate::client::kubernetes::is_pod_ready;
 use crate::client::kubernetes::{self, api_error};
 use crate::client::mesh::Member;
 
@@ -124,7 +125,7 @@ impl Workload {
         let agents = Api::<Pod>::all(self.client.clone()).list(&agents).await.map_err(api_error)?.items;
         let image = |node: &str| {
             let mut specs =
-                agents.iter().filter(|agent| is_ready(agent)).filter_map(|agent| agent.spec.as_ref());
+                agents.iter().filter(|agent| is_pod_ready(agent)).filter_map(|agent| agent.spec.as_ref());
             specs.find(|spec| spec.node_name.as_deref() == Some(node))?.containers.first()?.image.clone()
         };
         let mut nodes = nodes.map_err(api_error)?.items;
@@ -281,14 +282,9 @@ fn policy() -> Value {
     }})
 }
 
-fn is_ready(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
-}
-
 /// Describes a pod if it is ready.
 fn test_pod(pod: &Pod) -> Option<TestPod> {
-    let status = pod.status.as_ref().filter(|_| is_ready(pod))?;
+    let status = pod.status.as_ref().filter(|_| is_pod_ready(pod))?;
     Some(TestPod {
         name: pod.name_any(),
         node: pod.spec.as_ref()?.node_name.clone()?,

@@ -20,6 +20,7 @@ use super::super::rollout::{POLL_INTERVAL, is_ready, linux_nodes};
 use super::Cluster;
 use super::pods::{self, Network};
 use crate::client::kubernetes::api_error;
+use crate::client::kubernetes::is_pod_ready;
 use crate::commands::connectivity::probe::OPEN_PORT;
 
 /// Of all objects. Its value is the role.
@@ -109,7 +110,7 @@ impl Check<'_> {
     }
 
     async fn server(&self, node: &str) -> anyhow::Result<Pod> {
-        self.start(node, "server", &["serve".to_owned(), node.to_owned()], pods::is_ready).await
+        self.start(node, "server", &["serve".to_owned(), node.to_owned()], is_pod_ready).await
     }
 
     /// Starts `clusterctl connectivity` in a pod, and waits for a state.

@@ -8,6 +8,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt as _;
 use landbridge_kvstore_schema::{IpPrefix, MIGRATED_LABEL};
 
+use crate::client::kubernetes::is_pod_ready;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Network {
     Former,
@@ -70,11 +72,6 @@ pub(super) fn has_ended(pod: &Pod) -> bool {
     matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
 }
 
-pub(super) fn is_ready(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
-}
-
 /// Says what an eviction would lose, in the cases in which `kubectl drain` asks.
 pub(super) fn loss(pod: &Pod) -> Option<&'static str> {
     let has_data = pod
@@ -89,7 +86,7 @@ pub(super) fn loss(pod: &Pod) -> Option<&'static str> {
 }
 
 fn is_missed(pod: &Pod) -> bool {
-    !is_ready(pod) && !has_ended(pod) && pod.metadata.deletion_timestamp.is_none()
+    !is_pod_ready(pod) && !has_ended(pod) && pod.metadata.deletion_timestamp.is_none()
 }
 
 /// Returns the UIDs of the controllers whose pods are all ready.
