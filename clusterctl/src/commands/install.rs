@@ -10,6 +10,7 @@
 
 mod chart;
 mod facts;
+mod from_cilium;
 mod migrate;
 mod node_checks;
 mod objects;
@@ -35,6 +36,7 @@ use serde_json::{Value, json};
 
 use self::chart::MANAGED_BY;
 use self::facts::{Facts, OldPod, VALUES, installation_data};
+pub(crate) use self::from_cilium::FromCilium;
 pub(crate) use self::migrate::Migrate;
 use self::objects::{Change, apply, check_kinds, delete, describe, is_kind};
 use self::rollout::{Goal, LeftOut, delete_lost_apiservers, is_stuck, wait_for};
