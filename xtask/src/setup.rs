@@ -34,7 +34,7 @@ use crate::{
 pub(crate) use extra::Extra;
 use facts::Facts;
 use go_module::GoModule;
-pub(crate) use go_module::{ETCD, HELM, HUBBLE, PROMETHEUS};
+pub(crate) use go_module::{CILIUM, ETCD, HELM, HUBBLE, MCS_TESTS, PROMETHEUS};
 pub(crate) use linux::{LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux};
 use plan::{Plan, Step, plan};
 pub(crate) use tools::nextest;
@@ -65,6 +65,10 @@ pub(crate) struct Args {
 
 /// What Kubernetes' own tests need.
 pub(crate) const KUBERNETES_TESTS: [Extra; 2] = [Extra::Kubernetes, Extra::KubernetesTests];
+
+/// What a cluster with the real Cilium needs.
+pub(crate) const CILIUM_CLUSTER: [Extra; 3] =
+    [Extra::Kubernetes, Extra::Programs(&HELM), Extra::Programs(&CILIUM)];
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let mut extras = if args.without_tests { Vec::new() } else { test::extras(args.full) };

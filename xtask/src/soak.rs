@@ -1,4 +1,4 @@
-//! `cargo xtask soak`: repeats random scenarios for a long time, or runs the tests of Kubernetes or etcd.
+//! `cargo xtask soak`: repeats random scenarios for a long time, or tests with Kubernetes, Cilium or etcd.
 
 mod etcd;
 mod upgrade;
@@ -10,16 +10,16 @@ use std::{
 
 use clap::Parser as _;
 
-use crate::{cargo, process, setup, workspace};
+use crate::{cargo, images, process, setup, setup::Extra, workspace};
 
-/// Repeat random scenarios for a given time, or run the tests of Kubernetes or etcd
+/// Repeat random scenarios for a given time, or test with Kubernetes, Cilium or etcd
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Duration of the random scenarios
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), required_unless_present = "rest")]
     minutes: Option<u32>,
-    /// `upgrade`, `kubernetes` or `etcd` with its options, or more options of the scenarios, such as --seed 7
+    /// `upgrade`, `kubernetes`, `mcs`, `cilium` or `etcd` with its options, or more options of the scenarios, such as --seed 7
     #[arg(value_name = "ARGS", trailing_var_arg = true, allow_hyphen_values = true)]
     rest: Vec<OsString>,
 }
@@ -35,6 +35,12 @@ Examples:
   # Upgrade a mesh from an earlier commit under load, and roll its agents back
   cargo xtask soak upgrade
 
+  # Run the conformance suite of the MCS API on two real clusters
+  cargo xtask soak mcs
+
+  # Connect to a real Cilium cluster, and replace Cilium at the end
+  cargo xtask soak cilium
+
   # Run etcd's own tests of leases against the store
   cargo xtask soak etcd --focus Lease";
 
@@ -45,9 +51,18 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     if args.rest == ["upgrade"] {
         return upgrade::run();
     }
-    if args.rest.first().is_some_and(|first| first == "kubernetes") {
-        setup::install(&setup::KUBERNETES_TESTS)?;
+    let extras: &[Extra] = match args.rest.first().and_then(|first| first.to_str()) {
+        Some("kubernetes") => &setup::KUBERNETES_TESTS,
+        Some("mcs") => &[Extra::Kubernetes, Extra::Programs(&setup::MCS_TESTS)],
+        Some("cilium") => &setup::CILIUM_CLUSTER,
+        _ => &[],
+    };
+    if !extras.is_empty() {
+        setup::install(extras)?;
         cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;
+        if extras != setup::KUBERNETES_TESTS {
+            images::write_debug()?;
+        }
         let mut command = Command::new(workspace::target_dir().join("debug/landbridge-soak"));
         command.args(args.rest);
         return process::become_command(command);

@@ -78,7 +78,10 @@ impl Requests {
     }
 
     /// Runs `clusterctl demo load` until it ends.
-    pub(crate) fn of(mut client: Command) -> anyhow::Result<Self> {
+    ///
+    /// # Errors
+    /// If it fails.
+    pub fn of(mut client: Command) -> anyhow::Result<Self> {
         let output = client.output().context("cannot run the client")?;
         ensure!(output.status.success(), "the client failed: {}", String::from_utf8_lossy(&output.stderr));
         Self::parse(&String::from_utf8_lossy(&output.stdout))

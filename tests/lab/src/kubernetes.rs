@@ -31,7 +31,7 @@ use crate::{DeploymentError, Host, Lab, LabError, PodWiring, Programs};
 
 pub(crate) use self::cgroups::remove_v1 as remove_v1_cgroups;
 pub(crate) use self::image::BUSYBOX;
-pub use self::image::{BUSYBOX_IMAGE, ContainerImage, install_busybox, write_images};
+pub use self::image::{BUSYBOX_IMAGE, ContainerImage, install_busybox, install_program, write_images};
 pub use self::programs::KubernetesPrograms;
 
 /// Objects of a new cluster need seconds, but the machine may be busy.

@@ -146,7 +146,7 @@ fn is_installed(program: &str) -> bool {
     in_path(program).is_some()
 }
 
-fn in_path(program: &str) -> Option<PathBuf> {
+pub(crate) fn in_path(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path).map(|folder| folder.join(program)).find(|path| path.is_file())
 }
@@ -164,6 +164,11 @@ pub fn hubble(program: &str) -> Option<PathBuf> {
 
 pub fn prometheus() -> Option<PathBuf> {
     cache().map(|cache| cache.join("peers/prometheus/bin/prometheus")).filter(|path| path.is_file())
+}
+
+/// Returns the folder with the programs that are built from the Go module in `tests/<module>`.
+pub fn programs_of(module: &str) -> Option<PathBuf> {
+    cache().map(|cache| cache.join("peers").join(module).join("bin")).filter(|path| path.is_dir())
 }
 
 /// Returns the path of a file that belongs to Kubernetes' own tests, such as `e2e.test`.

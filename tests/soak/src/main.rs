@@ -1,11 +1,13 @@
 //! Repeats random scenarios for a given time. Ends at the first failure or leak.
 
+mod cilium;
 mod control_plane;
 mod flow_clients;
 mod kubernetes;
 mod kvstore_differential;
 mod kvstore_faults;
 mod lab_churn;
+mod mcs;
 mod random_seeds;
 mod resources;
 mod upgrade;
@@ -39,6 +41,8 @@ struct Args {
 #[derive(Subcommand)]
 enum Command {
     Kubernetes(kubernetes::Args),
+    Mcs(mcs::Args),
+    Cilium(cilium::Args),
     Upgrade(upgrade::Args),
 }
 
@@ -61,6 +65,8 @@ fn main() -> ExitCode {
     let args = Args::parse();
     let outcome = match &args.command {
         Some(Command::Kubernetes(args)) => kubernetes::run(args),
+        Some(Command::Mcs(args)) => mcs::run(args),
+        Some(Command::Cilium(args)) => cilium::run(args),
         Some(Command::Upgrade(args)) => upgrade::run(args),
         None => run(&args),
     };

@@ -29,7 +29,7 @@ impl Extra {
             Self::Kubernetes => &[("runc", "runc"), BUSYBOX],
             // The images of these tests run them in pods.
             Self::KubernetesTests => &[("bind9-dnsutils", "dig"), ("curl", "curl"), ("netcat-openbsd", "nc")],
-            Self::Programs(_) => &[],
+            Self::Programs(module) => module.tools,
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -31,22 +32,48 @@ pub(crate) struct GoModule {
     packages: &'static [&'static str],
     /// Of a build on 2 cores.
     pub(crate) minutes: u8,
+    /// A module with files that tests read. The link `source` beside the programs leads to it.
+    source: Option<&'static str>,
+    /// Debian packages that its tests run, each with a command.
+    pub(super) tools: &'static [(&'static str, &'static str)],
 }
+
+const PLAIN: GoModule =
+    GoModule { folder: "", name: "", tags: "", packages: &[], minutes: 0, source: None, tools: &[] };
+
+pub(crate) const CILIUM: GoModule = GoModule {
+    folder: "cilium",
+    name: "Cilium",
+    tags: "ipam_provider_operator",
+    packages: &["tool"],
+    minutes: 15,
+    source: Some("github.com/cilium/cilium"),
+    tools: &[("clang-19", "clang-19"), ("ipset", "ipset"), ("iptables", "iptables")],
+};
+
+pub(crate) const MCS_TESTS: GoModule = GoModule {
+    folder: "mcs",
+    name: "the conformance suite of the MCS API",
+    packages: &["."],
+    minutes: 3,
+    tools: &[("bind9-dnsutils", "nslookup"), ("netcat-openbsd", "nc"), ("socat", "socat")],
+    ..PLAIN
+};
 
 pub(crate) const ETCD: GoModule = GoModule {
     folder: "etcd",
     name: "etcd 3.7",
-    tags: "",
     packages: &["go.etcd.io/etcd/server/v3", "go.etcd.io/etcd/etcdctl/v3", "go.etcd.io/etcd/etcdutl/v3"],
     minutes: 2,
+    ..PLAIN
 };
 
 pub(crate) const HUBBLE: GoModule = GoModule {
     folder: "hubble",
     name: "Hubble",
-    tags: "",
     packages: &["github.com/cilium/cilium/hubble", "github.com/cilium/cilium/hubble-relay"],
     minutes: 5,
+    ..PLAIN
 };
 
 pub(crate) const PROMETHEUS: GoModule = GoModule {
@@ -56,16 +83,18 @@ pub(crate) const PROMETHEUS: GoModule = GoModule {
     tags: "remove_all_sd",
     packages: &["github.com/prometheus/prometheus/cmd/prometheus"],
     minutes: 3,
+    ..PLAIN
 };
 
 pub(crate) const HELM: GoModule =
-    GoModule { folder: "helm", name: "Helm", tags: "", packages: &["helm.sh/helm/v4/cmd/helm"], minutes: 3 };
+    GoModule { folder: "helm", name: "Helm", packages: &["helm.sh/helm/v4/cmd/helm"], minutes: 3, ..PLAIN };
 
 impl GoModule {
     /// Whether the cache has the programs of the module in this source tree.
     pub(crate) fn is_built(&self, cache: &Cache) -> bool {
         let built = fs::read_to_string(cache.peers().join(self.folder).join(INPUTS));
-        built.is_ok_and(|built| self.inputs().is_ok_and(|inputs| inputs == built))
+        let has_source = self.source.is_none() || self.programs(cache).join("source").exists();
+        has_source && built.is_ok_and(|built| self.inputs().is_ok_and(|inputs| inputs == built))
     }
 
     pub(crate) fn build(&self, go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
@@ -82,6 +111,14 @@ impl GoModule {
             let cause = if error.looks_unreachable() { "no network: " } else { "" };
             anyhow::Error::new(error).context(format!("{cause}cannot build {}", self.name))
         })?;
+        if let Some(module) = self.source {
+            let mut list = Command::new(go);
+            let output = process::run_quietly(
+                list.args(["list", "-m", "-f", "{{.Dir}}", module]).current_dir(self.path()),
+            )?;
+            symlink(output.lines().last().unwrap_or_default(), programs.join("source"))
+                .context("cannot write into the cache")?;
+        }
         fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
         locked.publish(staging.path(), &Path::new(PEERS).join(self.folder))
     }

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::write;
-use crate::DeploymentError;
 use crate::deployment::run_to_end;
 use crate::record::make_folder;
+use crate::{DeploymentError, requirement};
 
 /// The name of the image. Its default command sleeps.
 pub const BUSYBOX_IMAGE: &str = "landbridge.test/busybox:1";
@@ -21,7 +21,7 @@ pub(crate) const BUSYBOX: &str = "/usr/bin/busybox";
 /// A container image. All images of an archive contain the same files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerImage {
-    /// With the registry and the version, for example `landbridge.test/busybox:1`.
+    /// As a pod names it, for example `landbridge.test/busybox:1`.
     pub name: String,
     pub entrypoint: Vec<String>,
     /// Arguments of the entrypoint, unless a pod has others.
@@ -53,50 +53,55 @@ pub fn install_busybox(root: &Path) -> Result<(), DeploymentError> {
         .map(drop)
 }
 
-/// Writes images with the files in `root` to `archive`, in the format of the OCI image specification, "Image Layout".
+/// Copies a program to `to` in the root folder of an image, with its libraries. A name is searched in the `PATH`.
+///
+/// # Errors
+/// [`DeploymentError`] if it does not exist, or the folder cannot be written.
+pub fn install_program(root: &Path, program: impl AsRef<Path>, to: &str) -> Result<(), DeploymentError> {
+    let program = program.as_ref();
+    let program = program.to_str().and_then(requirement::in_path).unwrap_or_else(|| program.to_owned());
+    let copy = |from: &Path, to: &Path| {
+        let to = root.join(to.strip_prefix("/").unwrap_or(to));
+        make_folder(to.parent().unwrap_or(root))?;
+        // It may be a link to busybox.
+        let _ = fs::remove_file(&to);
+        fs::copy(from, to).map(drop).map_err(DeploymentError::file("copy", from))
+    };
+    copy(&program, Path::new(to))?;
+    // Lines such as `libc.so.6 => /lib/libc.so.6 (0x7f…)`. It fails for scripts and static programs.
+    let list = run_to_end("ldd", Command::new("ldd").arg(&program)).unwrap_or_default();
+    let list = String::from_utf8_lossy(&list);
+    list.split_whitespace()
+        .filter(|word| word.starts_with('/'))
+        .try_for_each(|library| copy(Path::new(library), Path::new(library)))
+}
+
+/// Writes images with the files in `root` to `archive`, in the format of `docker save`.
+/// For this format, containerd completes short names as the kubelet does.
 ///
 /// # Errors
 /// [`DeploymentError`] if a file cannot be read or written.
 pub fn write_images(root: &Path, images: &[ContainerImage], archive: &Path) -> Result<(), DeploymentError> {
     let folder = archive.with_extension("layout");
-    let blobs = folder.join("layout/blobs/sha256");
-    make_folder(&blobs)?;
+    make_folder(&folder)?;
     let layer = folder.join("layer.tar");
     pack(root, &layer)?;
-
-    let add = |content: &[u8], kind: &str| -> Result<Value, DeploymentError> {
-        let digest = digest(content);
-        write(&blobs.join(&digest), content)?;
-        let media_type = format!("application/vnd.oci.image.{kind}");
-        Ok(json!({ "mediaType": media_type, "digest": format!("sha256:{digest}"), "size": content.len() }))
-    };
-    let layer = fs::read(&layer).map_err(DeploymentError::file("read", &layer))?;
-    let layer = add(&layer, "layer.v1.tar")?;
+    let layer = digest(&fs::read(&layer).map_err(DeploymentError::file("read", &layer))?);
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     let mut manifests = Vec::new();
-    for image in images {
-        let process =
-            json!({ "Env": ["PATH=/bin:/usr/bin"], "Entrypoint": image.entrypoint, "Cmd": image.command });
+    for (index, image) in images.iter().enumerate() {
         let config = json!({
             "architecture": architecture,
             "os": "linux",
-            "config": process,
-            "rootfs": { "type": "layers", "diff_ids": [layer["digest"]] },
+            "config": { "Env": ["PATH=/bin:/usr/bin"], "Entrypoint": image.entrypoint, "Cmd": image.command },
+            "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{layer}")] },
         });
-        let manifest = json!({
-            "schemaVersion": 2,
-            "mediaType": "application/vnd.oci.image.manifest.v1+json",
-            "config": add(config.to_string().as_bytes(), "config.v1+json")?,
-            "layers": [layer],
-        });
-        let mut entry = add(manifest.to_string().as_bytes(), "manifest.v1+json")?;
-        entry["annotations"] = json!({ "io.containerd.image.name": image.name });
-        manifests.push(entry);
+        let file = format!("{index}.json");
+        write(&folder.join(&file), config.to_string())?;
+        manifests.push(json!({ "Config": file, "RepoTags": [image.name], "Layers": ["layer.tar"] }));
     }
-    let layout = folder.join("layout");
-    write(&layout.join("index.json"), json!({ "schemaVersion": 2, "manifests": manifests }).to_string())?;
-    write(&layout.join("oci-layout"), json!({ "imageLayoutVersion": "1.0.0" }).to_string())?;
-    pack(&layout, archive)?;
+    write(&folder.join("manifest.json"), Value::from(manifests).to_string())?;
+    pack(&folder, archive)?;
     fs::remove_dir_all(&folder).map_err(DeploymentError::file("remove", &folder))
 }
 

@@ -1,13 +1,12 @@
 //! The container images of the tests. All of them contain the same programs, those of this machine.
 
-use std::collections::BTreeSet;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use landbridge_lab::requirement::kubernetes_tests;
-use landbridge_lab::{ContainerImage, KubernetesPrograms, install_busybox, write_images};
+use landbridge_lab::{ContainerImage, KubernetesPrograms, install_busybox, install_program, write_images};
 
 /// Programs of the machine that tests run in pods, and that busybox lacks or has with other options.
 const PROGRAMS: [&str; 8] = ["sh", "bash", "curl", "dig", "getent", "ip", "nc", "ss"];
@@ -23,28 +22,15 @@ pub(super) fn write(tests: &Path, kubernetes: &KubernetesPrograms, folder: &Path
 
     let root = folder.join("root");
     install_busybox(&root)?;
-    // The links to busybox stay for other programs.
-    let replace = |name: &str| {
-        let program = root.join("bin").join(name);
-        let _ = fs::remove_file(&program);
-        program
-    };
-    let mut libraries = BTreeSet::new();
     for name in PROGRAMS {
-        let program = find(name)?;
-        copy_file(&program, &replace(name))?;
-        libraries.extend(libraries_of(&program)?);
+        install_program(&root, name, &format!("bin/{name}"))?;
     }
     for name in FILES {
-        let file = kubernetes_tests(name).with_context(|| format!("there is no {name}"))?;
-        copy_file(&file, &root.join(name))?;
+        install_program(&root, kubernetes_tests(name).with_context(|| format!("there is no {name}"))?, name)?;
     }
-    copy_file(&kubernetes.coredns(), &root.join("coredns"))?;
-    libraries.extend(libraries_of(&root.join("agnhost"))?);
-    for library in libraries {
-        copy_file(&library, &root.join(library.strip_prefix("/")?))?;
-    }
-    let wget = replace("wget");
+    install_program(&root, kubernetes.coredns(), "coredns")?;
+    let wget = root.join("bin/wget");
+    fs::remove_file(&wget)?;
     fs::write(&wget, WGET)?;
     fs::write(root.join("etc/nsswitch.conf"), "hosts: files dns\n")?;
     fs::create_dir(root.join("uploads"))?;
@@ -75,26 +61,6 @@ fn image(reference: &str) -> Option<ContainerImage> {
         entrypoint: words(entrypoint),
         command: words(command),
     })
-}
-
-fn find(name: &str) -> Result<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let found = env::split_paths(&path).map(|folder| folder.join(name)).find(|path| path.is_file());
-    found.with_context(|| format!("there is no {name}: run `cargo xtask setup --kubernetes-tests`"))
-}
-
-/// Asks `ldd`, which prints lines such as `libc.so.6 => /lib/libc.so.6 (0x7f…)`.
-fn libraries_of(program: &Path) -> Result<Vec<PathBuf>> {
-    let list = output(Command::new("ldd").arg(program))?;
-    let paths = list.split_whitespace().filter(|word| word.starts_with('/'));
-    Ok(paths.map(PathBuf::from).collect())
-}
-
-fn copy_file(from: &Path, to: &Path) -> Result<()> {
-    let context = || format!("cannot copy {} to {}", from.display(), to.display());
-    fs::create_dir_all(to.parent().unwrap_or(to)).with_context(context)?;
-    fs::copy(from, to).with_context(context)?;
-    Ok(())
 }
 
 fn output(command: &mut Command) -> Result<String> {

@@ -11,6 +11,8 @@ authorization: {mode: AlwaysAllow}
 volumePluginDir: /var/lib/kubelet/volume-plugins
 # Landbridge replaces kube-proxy, and needs no iptables.
 makeIPTablesUtilChains: false
+# Pods get a changed Secret after this time, instead of a minute.
+syncFrequency: 10s
 
 # The machine's cgroups, memory and disk belong to others, too.
 failCgroupV1: false

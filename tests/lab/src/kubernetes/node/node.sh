@@ -39,7 +39,7 @@ fi
 mount -t cgroup2 cgroup2 $cgroup2
 for controller in $(< $cgroup2/cgroup.controllers); do echo "+$controller" > $cgroup2/cgroup.subtree_control; done
 
-# The kubelet changes these settings of the whole machine, unless they have the right value already.
+# The kubelet and Cilium change these settings of the whole machine, one of them until a reboot.
 while read -r setting value; do
   file=/run/${setting##*/}
   echo "$value" > "$file"
@@ -48,6 +48,8 @@ done <<END
 vm/overcommit_memory 1
 vm/panic_on_oom 0
 kernel/panic 10
+kernel/timer_migration 0
+kernel/unprivileged_bpf_disabled 1
 kernel/panic_on_oops 1
 kernel/keys/root_maxkeys 1000000
 kernel/keys/root_maxbytes 25000000
