@@ -9,14 +9,19 @@ use std::{
 
 use anyhow::{Context, ensure};
 
-use crate::{cache::Cache, cargo, process, setup, workspace};
+use crate::{
+    cache::Cache,
+    cargo, images, process,
+    programs::{Architecture, Build},
+    setup, workspace,
+};
 
 /// The last commit in which apiserver and agents compute everything again after each change.
 const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
 /// A commit without second tries and outlier detection.
 const BEFORE_SECOND_TRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
 
-/// Run a benchmark: apply, kvstore, datapath, datapath-programs, dns, encryption, failover, flows, kubernetes, source, mesh or lab
+/// Run a benchmark: apply, cilium, kvstore, datapath, datapath-programs, dns, encryption, failover, flows, kubernetes, source, mesh or lab
 ///
 /// Compares Landbridge with other software in the same run. `cargo xtask setup --full` installs that
 /// software.
@@ -66,6 +71,20 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         for package in ["landbridge-agent", "landbridge-apiserver", "clusterctl"] {
             build(package, &workspace::root())?;
         }
+    }
+    if args.name == "cilium" && !args.rest.iter().any(needs_no_peer) {
+        setup::install(&setup::CILIUM_CLUSTER)?;
+        // Together, they share the builds of their dependencies.
+        let programs =
+            cargo::PROGRAMS.iter().chain(&["landbridge-bench"]).flat_map(|program| ["--bin", program]);
+        ensure!(
+            cargo::cargo().args(["build", "--release", "--workspace"]).args(programs).status()?.success(),
+            "cannot build the programs"
+        );
+        images::write(&[Architecture::host()?], Build::Optimized)?;
+        let mut command = Command::new(workspace::target_dir().join("release/landbridge-bench"));
+        command.arg(args.name).args(args.rest);
+        return process::become_command(command);
     }
     if args.name == "kubernetes" || args.name == "mesh" {
         build("landbridge-kvstore", &workspace::root())?;

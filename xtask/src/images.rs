@@ -79,7 +79,7 @@ pub(crate) fn write_debug() -> anyhow::Result<()> {
     write(&[Architecture::host()?], Build::Debug).map(drop)
 }
 
-fn write(architectures: &[Architecture], build: Build) -> anyhow::Result<PathBuf> {
+pub(crate) fn write(architectures: &[Architecture], build: Build) -> anyhow::Result<PathBuf> {
     let folder = workspace::target_dir().join("images");
     let staging = folder.join("staging");
     workspace::remove(&staging)?;
@@ -101,7 +101,7 @@ fn install(architecture: Architecture, build: Build, root: &Path) -> anyhow::Res
     programs::install(architecture, build, &programs::OF_CLUSTERS, &programs)?;
     // For `clusterctl drill schedule` and `clusterctl connectivity test`.
     programs::install(architecture, build, &programs::TOOLS[..1], &programs)?;
-    if build == Build::Debug {
+    if build != Build::Release {
         programs::install_libraries(&programs, root)?;
     }
     // Container runtimes name network namespaces with the old path of /run.

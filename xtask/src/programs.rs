@@ -34,6 +34,8 @@ pub(crate) enum Architecture {
 pub(crate) enum Build {
     /// The programs that tests and the demo have built. They need the libraries of this machine.
     Debug,
+    /// Likewise, those of benchmarks.
+    Optimized,
     /// New programs with a static C library, which run on every Linux of their architecture.
     Release,
 }
@@ -78,6 +80,7 @@ pub(crate) fn install(
     fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let built = match build {
         Build::Debug => workspace::target_dir().join("debug"),
+        Build::Optimized => workspace::target_dir().join("release"),
         Build::Release => build_release(architecture, programs)?,
     };
     for (_, program) in programs {

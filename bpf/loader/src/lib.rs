@@ -91,7 +91,7 @@ pub use object::Build;
 #[cfg(feature = "trial")]
 pub use pinned_ipcache::{PinnedIpcache, pinned_entries};
 #[cfg(feature = "trial")]
-pub use pinned_memory::pinned_memory;
+pub use pinned_memory::{memory_of_maps, pinned_memory};
 pub use proxy_maps::ProxyMaps;
 pub use services::Services;
 pub use sockets::{ConnectedSockets, ConnectionEnds, namespace_cookie};

@@ -5,6 +5,7 @@
 //! and add it to the enum `Bench`.
 
 mod apply;
+mod cilium;
 mod datapath;
 mod datapath_programs;
 mod dns;
@@ -53,6 +54,7 @@ Examples:
 #[derive(Subcommand)]
 enum Bench {
     Apply(apply::Args),
+    Cilium(cilium::Args),
     Datapath(datapath::Args),
     DatapathPrograms(datapath_programs::Args),
     Dns(dns::Args),
@@ -96,6 +98,7 @@ fn main() -> ExitCode {
 fn run(args: Args) -> Result<()> {
     let report: Report = match args.bench {
         Bench::Apply(apply) => apply.measure()?,
+        Bench::Cilium(cilium) => cilium.measure()?,
         Bench::Datapath(datapath) => datapath.measure()?,
         Bench::DatapathPrograms(programs) => programs.measure()?,
         Bench::Dns(dns) => dns.measure()?,

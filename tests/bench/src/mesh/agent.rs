@@ -25,7 +25,7 @@ const PROBE_TIME: Duration = Duration::from_secs(5);
 /// An etcd on a node, with the records of this node.
 pub(crate) struct Store {
     // Dropped in this order.
-    etcd: Etcd,
+    pub(crate) etcd: Etcd,
     pub(crate) host: Host,
     pub(crate) lab: Lab,
 }
@@ -53,14 +53,20 @@ impl Store {
 
     /// Runs `work` on the node, which the store is on.
     fn run<T: Send>(&self, work: impl AsyncFnOnce(&mut Client) -> Result<T> + Send) -> Result<T> {
-        self.host.inside(|| {
-            let runtime: Runtime = Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(async {
-                let mut client = Client::connect([&self.etcd.endpoint], None).await?;
-                work(&mut client).await
-            })
-        })?
+        with_client(&self.host, &self.etcd.endpoint, work)
     }
+}
+
+/// Runs `work` on a host, with a client of the etcd at `url`.
+pub(crate) fn with_client<T: Send>(
+    host: &Host,
+    url: &str,
+    work: impl AsyncFnOnce(&mut Client) -> Result<T> + Send,
+) -> Result<T> {
+    host.inside(|| {
+        let runtime: Runtime = Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async { work(&mut Client::connect([url], None).await?).await })
+    })?
 }
 
 /// Name and ID of the cluster of the agent.
@@ -69,7 +75,7 @@ pub(crate) fn own_origin() -> Result<Origin> {
     Ok(Origin { keyspace: Keyspace::state(ClusterName::new(OWN_CLUSTER)?), cluster_id: id })
 }
 
-pub(super) async fn write(client: &mut Client, records: Vec<Record>) -> Result<i64> {
+pub(crate) async fn write(client: &mut Client, records: Vec<Record>) -> Result<i64> {
     let mut revision = 0;
     for batch in records.chunks(BATCH_LEN) {
         let puts = batch.iter().map(|(key, value)| TxnOp::put(key.as_str(), value.clone(), None));
@@ -81,7 +87,7 @@ pub(super) async fn write(client: &mut Client, records: Vec<Record>) -> Result<i
 
 /// A running agent. It is killed when this is dropped.
 pub(crate) struct Agent {
-    process: Process,
+    pub(crate) process: Process,
     pub(crate) store: Store,
 }
 
