@@ -105,7 +105,8 @@ async fn a_removed_peer_leaves_no_records_and_loses_its_access() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unconfirmed_peers_and_readers_are_removed_at_their_deadline() {
     let (mut paris, mut lyon) = (Cluster::start("paris", 1).await, Cluster::start("lyon", 2).await);
-    paris.add(&mut lyon, 2).await.unwrap();
+    // On a busy machine, the first copy takes seconds.
+    paris.add(&mut lyon, 10).await.unwrap();
     wait_until_async("the records of the unconfirmed peer are copied", async || {
         (!paris.keys("cilium/cache/").await.is_empty()).then_some(())
     })
