@@ -1,11 +1,14 @@
 //! Connections between workloads: each counts once, and clusters that share their flows see it.
 
-use std::collections::BTreeMap;
+use std::time::Duration;
 
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{LabName, wait_until};
+use landbridge_lab::{LabName, WAIT_TIMEOUT, try_wait_until, wait_until};
 use serde_json::Value;
+
+/// The shortest wait for a backend.
+const SECOND_TRY: Duration = Duration::from_millis(125);
 
 /// The output of a command that lists services, for `shop/web`.
 fn web(mesh: &Mesh, args: &[&str]) -> Value {
@@ -33,17 +36,22 @@ fn calls_from_another_cluster_have_the_right_numbers() {
     assert_eq!(by_sockets.clusters().len(), 2, "{by_sockets}");
     // As a virtual machine calls the service: its packets are translated, and only replies name the service.
     let by_packets = mesh.send_requests_outside_cgroup(client.host(), service, 100).unwrap();
-    let mut expected: BTreeMap<&str, usize> = BTreeMap::new();
-    for cluster in by_sockets.iter().chain(by_packets.iter()).filter_map(|request| request.cluster()) {
-        *expected.entry(cluster).or_default() += 1;
-    }
-    let expected = serde_json::to_value(expected).unwrap();
+    let requests = || by_sockets.iter().chain(by_packets.iter());
+    let in_a = requests().filter(|request| request.cluster() == Some("a")).count();
+    // On a busy machine, a first backend can still win after a second try has begun.
+    let slow = requests().filter(|request| request.took() >= SECOND_TRY).count();
     // Cluster b alone: the node of the client, which knows the service, is in cluster a.
     for clusters in [&["b"][..], &["a", "b"]] {
-        wait_until("the connections", || {
+        // The numbers are those of the last minute, so the last ones say nothing about a failure.
+        let mut seen = Vec::new();
+        let counted = try_wait_until("the connections", WAIT_TIMEOUT, || {
             let found = web(&mesh, &[&["services"], clusters].concat())["connections"].clone();
-            if found == expected { Ok(()) } else { Err(format!("{clusters:?}: {found}, not {expected}")) }
+            let [a, b] = ["a", "b"].map(|name| usize::try_from(found[name].as_u64().unwrap_or(0)).unwrap());
+            seen.push((a, b));
+            seen.dedup();
+            a + b == requests().count() && a.abs_diff(in_a) <= slow
         });
+        assert!(counted.is_ok(), "{clusters:?}: {seen:?}; {in_a} in a, {slow} slow\n{}", mesh.log_tails());
     }
 
     let load = mesh.start_load(client.host(), service).unwrap();

@@ -46,6 +46,11 @@ impl Request {
         SystemTime::UNIX_EPOCH + Duration::from_micros(self.sent_micros)
     }
 
+    /// Time until the answer or the error.
+    pub const fn took(&self) -> Duration {
+        Duration::from_micros(self.took_micros)
+    }
+
     /// The answer, or `None` if the request failed.
     pub fn answer(&self) -> Option<&Answer> {
         match &self.result {

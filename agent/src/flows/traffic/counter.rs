@@ -5,6 +5,7 @@
 //! | trace of a packet that opens a connection | a connection |
 //! | trace of the first reply | its latency |
 //! | call of a service by a socket | the service of the next connections to that backend |
+//! | translation of a connection that waits for its reply | a second try: the connection moves to that backend |
 //! | drop | a drop |
 //!
 //! Each connection counts once in the whole mesh. The node of the source counts those of its pods. The node of the
@@ -101,7 +102,12 @@ struct Client {
 
 struct Opening {
     key: PairKey,
+    /// The first packet of the first try, and that of the present one.
+    first: Arc<Flow>,
     flow: Arc<Flow>,
+    call: Option<Arc<Flow>>,
+    /// Whether the next packet that opens a connection is another try of this one.
+    is_retried: bool,
 }
 
 /// A pod or node that calls a backend.
@@ -179,17 +185,32 @@ impl TrafficCounter {
         if !is_of_this_node && packet.trace_point != Some(TracePoint::ToEndpoint) {
             return;
         }
-        let call = self.call(flow, source, destination);
+        let client = Client::new(source, flow.protocol);
+        let (first, call, connections) = match self.opening.remove(&client) {
+            Some(tried) if tried.is_retried => (tried.first, tried.call, self.take_back(tried.key)),
+            _ => (Arc::clone(flow), self.call(flow, source, destination), 1),
+        };
         let mut key = PairKey::new(source, destination, flow.protocol);
         key.by_destination = is_of_pod && !is_of_this_node;
         key.service = call.as_deref().and_then(called).map(|service| service.address);
         let pair = self.pair(key, flow, false);
-        pair.connections += 1;
-        pair.call = pair.call.take().or(call);
+        pair.connections += connections;
+        pair.call = pair.call.take().or_else(|| call.clone());
         if self.opening.len() < MAX_OPENING {
-            let client = Client { address: source.address, port: source.port, protocol: flow.protocol };
-            self.opening.insert(client, Opening { key, flow: Arc::clone(flow) });
+            self.opening
+                .insert(client, Opening { key, first, flow: Arc::clone(flow), call, is_retried: false });
         }
+    }
+
+    /// Removes a connection from a pair. Returns 0 if an earlier interval has reported it, and otherwise 1.
+    fn take_back(&mut self, key: PairKey) -> u64 {
+        let Entry::Occupied(mut pair) = self.pairs.entry(key) else { return 0 };
+        let taken = pair.get().connections.min(1);
+        pair.get_mut().connections -= taken;
+        if pair.get().events() == 0 && pair.get().latencies.is_empty() {
+            pair.remove();
+        }
+        taken
     }
 
     /// Returns the call of a service that has led to a connection.
@@ -203,12 +224,11 @@ impl TrafficCounter {
 
     fn record_reply(&mut self, flow: &Arc<Flow>) {
         let (Some(server), Some(client)) = (&flow.source, &flow.destination) else { return };
-        let client = Client { address: client.address, port: client.port, protocol: flow.protocol };
+        let client = Client::new(client, flow.protocol);
         let Some(opening) = self.opening.remove(&client) else { return };
-        let expected = opening.flow.destination.as_ref().map(|server| server.address);
         // The reply can have the address of the service that the client called.
         let is_service = matches!(server.name.as_deref(), Some(AddressName::Service(_)));
-        if expected != Some(server.address) && !is_service {
+        if !opening.has_tried(server) && !is_service {
             self.opening.insert(client, opening);
             return;
         }
@@ -217,7 +237,7 @@ impl TrafficCounter {
             key.service = Some(server.address);
             self.assign_to_service(&opening, key, flow);
         }
-        let latency = flow.time.duration_since(opening.flow.time).unwrap_or_default();
+        let latency = flow.time.duration_since(opening.first.time).unwrap_or_default();
         let bound = latency_bound(latency.as_micros().try_into().unwrap_or(u32::MAX));
         let pair = self.pair(key, &opening.flow, false);
         match pair.latencies.binary_search_by_key(&bound, |(bound, _)| *bound) {
@@ -233,14 +253,7 @@ impl TrafficCounter {
         if let (Some(source), Some(backend)) = (&opening.flow.source, &opening.flow.destination) {
             self.remember_call(Call::new(source, backend, reply.protocol), reply);
         }
-        let mut moved = 0;
-        if let Entry::Occupied(mut pair) = self.pairs.entry(opening.key) {
-            moved = pair.get().connections.min(1);
-            pair.get_mut().connections -= moved;
-            if pair.get().events() == 0 && pair.get().latencies.is_empty() {
-                pair.remove();
-            }
-        }
+        let moved = self.take_back(opening.key);
         let pair = self.pair(key, &opening.flow, false);
         pair.connections += moved;
         pair.call = Some(Arc::clone(reply));
@@ -257,7 +270,12 @@ impl TrafficCounter {
         let Some(source) = &flow.source else { return };
         match (&flow.destination, socket.point) {
             (Some(backend), SocketPoint::AfterForward) => {
-                self.remember_call(Call::new(source, backend, flow.protocol), flow);
+                match self.opening.get_mut(&Client::new(source, flow.protocol)) {
+                    Some(opening) if flow.protocol == TCP && opening.has_tried(&socket.service) => {
+                        opening.is_retried = true;
+                    }
+                    _ => self.remember_call(Call::new(source, backend, flow.protocol), flow),
+                }
             }
             (None, SocketPoint::BeforeForward) => {
                 let mut key = PairKey::new(source, &socket.service, flow.protocol);
@@ -344,6 +362,20 @@ impl PairKey {
             service: None,
             by_destination: false,
         }
+    }
+}
+
+impl Client {
+    const fn new(client: &FlowEndpoint, protocol: u8) -> Self {
+        Self { address: client.address, port: client.port, protocol }
+    }
+}
+
+impl Opening {
+    /// Whether the connection has gone to this service or backend.
+    fn has_tried(&self, server: &FlowEndpoint) -> bool {
+        let mut backends = [&self.first, &self.flow].into_iter().flat_map(|flow| &flow.destination);
+        self.key.service == Some(server.address) || backends.any(|backend| backend.address == server.address)
     }
 }
 
