@@ -77,7 +77,8 @@ fn a_cluster_with_an_external_etcd_connects_fails_over_and_loses_members() {
     a_new_service_is_published(&mesh, "restored");
     both_clusters_answer_for_a_global_service(&mesh);
     let requests = load.requests().unwrap();
-    assert_eq!(requests.failed(), 0, "{requests}");
+    let failed: Vec<_> = requests.iter().filter(|request| request.answer().is_none()).collect();
+    assert!(failed.is_empty(), "{requests}: {failed:?}\n{}", mesh.log_tails());
 }
 
 fn a_new_service_is_published(mesh: &Mesh, name: &str) {

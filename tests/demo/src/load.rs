@@ -16,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use landbridge_output::print_line;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::requests::{Answer, Request, RequestResult};
 use crate::runtime;
@@ -86,9 +86,10 @@ fn print_lines(lines: &mut Vec<String>) -> anyhow::Result<()> {
 async fn request(address: SocketAddr, limit: Duration) -> Request {
     let sent = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let start = Instant::now();
-    let answer = match timeout(limit, fetch(address)).await {
-        Ok(answer) => answer,
-        Err(_) => Err(anyhow!("no answer within {} ms", limit.as_millis())),
+    let answer = tokio::select! {
+        biased;
+        answer = fetch(address) => answer,
+        () = sleep_while_running(limit) => Err(anyhow!("no answer within {} ms", limit.as_millis())),
     };
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let result = match answer {
@@ -96,6 +97,14 @@ async fn request(address: SocketAddr, limit: Duration) -> Request {
         Err(error) => RequestResult::Error(format!("{error:#}")),
     };
     Request { sent_micros: micros(sent), took_micros: micros(start.elapsed()), result }
+}
+
+/// Sleeps in short steps, so that a stall of this process counts as one step. A busy disk can block it for seconds.
+async fn sleep_while_running(time: Duration) {
+    const STEPS: u32 = 10;
+    for _ in 0..STEPS {
+        sleep(time / STEPS).await;
+    }
 }
 
 /// Sends one request.
@@ -128,5 +137,27 @@ pub(crate) async fn fetch(address: SocketAddr) -> anyhow::Result<Answer> {
             // The connection may have ended with the response.
             exchange.await
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stall_of_the_client_fails_no_request() {
+        let (server, limit) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Duration::from_secs(1));
+        let serve = async {
+            let (mut stream, _) = server.accept().await.unwrap();
+            // The client has the same thread.
+            std::thread::sleep(limit * 2);
+            assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+            stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n{\"pod\":\"web\",\"cluster\":\"a\"}").await.unwrap();
+        };
+        let (request, ()) = tokio::join!(request(server.local_addr().unwrap(), limit), serve);
+        assert_eq!(request.cluster(), Some("a"), "{request:?}");
     }
 }
