@@ -146,7 +146,10 @@ fn the_first_minutes() {
     user.expect_soon(&["services"], 0, SERVICES);
     user.expect_soon(&["demo", "requests"], 0, REQUESTS);
 
-    user.expect(&["drain", "b", "--wait"], 0, DRAIN);
+    let (code, text) = user.run(&["drain", "b", "--wait"]);
+    // The shop has clients all the time, so a node may count one of their last connections.
+    let text = Regex::new(r"  open connections: shop/.*\n").unwrap().replace(&text, "");
+    assert_eq!((code, without_numbers(&text).trim()), (0, DRAIN.trim()));
     until_b_gets_no_requests(&user);
     user.expect_soon(&["status"], 0, DRAINED);
     user.expect(&["undrain", "b"], 0, "✓ cluster b is in service again");
