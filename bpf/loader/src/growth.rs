@@ -35,7 +35,7 @@ const FACTOR: u32 = 8;
 /// The maps that grow: name, size in `sizes`, and first size.
 fn growing(sizes: &mut MapSizes) -> [(&'static str, &mut u32, u32); 7] {
     [
-        (IPCACHE, &mut sizes.ipcache, 1 << 13),
+        (IPCACHE, &mut sizes.ipcache, 1 << 14),
         (POLICY, &mut sizes.policy, 1 << 15),
         (SERVICES, &mut sizes.services, 1 << 13),
         (BACKENDS, &mut sizes.backends, 1 << 15),
@@ -147,6 +147,13 @@ mod tests {
     fn first_sizes_save_70_mib() {
         let saved = MapSizes::default().memory().empty - first().memory().empty;
         assert!(saved > 70 << 20, "{saved}");
+    }
+
+    #[test]
+    fn the_ipcache_for_50_000_pods_takes_10_mib() {
+        let larger = next_sizes(first(), MapSizes { ipcache: 2 * 50_000, ..first() }, MapSizes::default());
+        let added = larger.memory().empty - first().memory().empty;
+        assert!(added < 10 << 20, "{added}");
     }
 
     #[test]
