@@ -12,9 +12,12 @@ use landbridge_lab::{
 };
 
 use crate::datapath::load::{self, Mode};
+use crate::datapath::median;
 use crate::report::{Goal, Report, Row, write_section};
 
 const PORT: u16 = 9000;
+/// Length of one measurement of a plain path.
+const BURST: Duration = Duration::from_millis(100);
 /// `USER_HZ`, the unit of `/proc/stat`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
@@ -35,37 +38,20 @@ impl Args {
     pub(crate) fn measure(&self) -> Result<Report> {
         let (rounds, time) =
             if self.quick { (1, Duration::from_secs(1)) } else { (7, Duration::from_secs(3)) };
-        let mesh = start_mesh()?;
-        let (client, near, far) =
-            (mesh.a.pod("client-a1")?.host(), mesh.a.pod("web-a2")?, mesh.b.pod("web-b2")?);
-        let _servers = [serve(near.host())?, serve(far.host())?];
-        let [near, far] = [near, far].map(|pod| SocketAddr::new(pod.address(), PORT));
-        let peer = WireGuardGo::start()?;
-        let mut samples: [[Vec<f64>; 2]; 4] = Default::default();
-        for _ in 0..rounds {
-            for (side, encryption) in [(1, "off"), (0, "on")] {
-                let output = mesh.clusterctl(&["connect", "a", "b", "--encryption", encryption])?.output()?;
-                ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-                let cost = if side == 0 {
-                    cpu_per_gb(client, far, time)
-                } else {
-                    cpu_per_gb(&peer.client, peer.server, time)
-                };
-                let rate = |mode| load::client(client, mode, near, time / 2).map(|result| result.rate);
-                let figures = [cost?, time_to_leave(&mesh)?, rate(Mode::Exchange)?, rate(Mode::Bulk)? * 8e-9];
-                samples.iter_mut().zip(figures).for_each(|(all, figure)| all[side].push(figure));
-            }
-        }
+        let goal = |goal| if self.quick { Goal::None } else { goal };
+        let first = Sample::start()?;
+        let [cost, leave] = encrypted_path(&first, rounds, time)?;
+        let samples = [first, Sample::start()?];
+        let [noise, exchanges, bulk] = plain_path(&samples, rounds * 10)?;
         let rows = [
-            ("CPU, pod to pod, vs wireguard-go", "s/GB", Goal::RatioAtMost(1.0)),
-            ("leave a dead cluster, vs no encryption", "ms", Goal::RatioAtMost(1.1)),
-            ("round trips on a plain path, vs no encryption", "1/s", Goal::RatioAtLeast(0.95)),
-            ("bulk on a plain path, vs no encryption", "Gbit/s", Goal::RatioAtLeast(0.95)),
+            ("CPU, pod to pod, vs wireguard-go", "s/GB", cost, Goal::RatioAtMost(1.0)),
+            ("leave a dead cluster, vs no encryption", "ms", leave, Goal::RatioAtMost(1.1)),
+            ("round trips on a plain path, vs no encryption", "1/s", exchanges, Goal::RatioAtLeast(0.95)),
+            ("bulk on a plain path, vs no encryption", "Gbit/s", bulk, Goal::RatioAtLeast(0.95)),
+            ("noise: round trips in two meshes without encryption", "1/s", noise, Goal::None),
         ];
-        let rows = rows.into_iter().zip(samples).map(|((metric, unit, goal), samples)| {
-            let [ours, peer] =
-                samples.map(|mut all| Some(*all.select_nth_unstable_by(rounds / 2, f64::total_cmp).1));
-            Row::new(metric.to_owned(), unit, (ours, peer), if self.quick { Goal::None } else { goal })
+        let rows = rows.into_iter().map(|(metric, unit, figures, wanted)| {
+            Row::new(metric.to_owned(), unit, figures.map(|all| Some(median(all))).into(), goal(wanted))
         });
         let (peer, command) = ("see each row".to_owned(), "cargo xtask bench encryption".to_owned());
         let report = Report { bench: "encryption", peer, command, rows: rows.collect() };
@@ -76,13 +62,79 @@ impl Args {
     }
 }
 
-fn start_mesh() -> Result<Mesh> {
-    let flags = [Flags { agents: &["--wireguard=user-space"], apiservers: &[] }; 2];
-    let mut spec =
-        LabSpec::new(LabName::unique("encryption")?).with_clusters(2, 2, 4).with_pods(PodWiring::Unwired);
-    spec.clusters[0].nodes = 3;
-    let demo = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/demo");
-    Mesh::start_with(spec, Programs::beside_this()?, flags, |_, _| Ok(demo.into()))
+/// Ours, and those of the peer.
+type Figures = [Vec<f64>; 2];
+
+/// A mesh with a client, a server in its own cluster, and one in the other.
+struct Sample {
+    client: Host,
+    near: SocketAddr,
+    far: SocketAddr,
+    _servers: [Process; 2],
+    mesh: Mesh,
+}
+
+impl Sample {
+    fn start() -> Result<Self> {
+        let flags = [Flags { agents: &["--wireguard=user-space"], apiservers: &[] }; 2];
+        let mut spec =
+            LabSpec::new(LabName::unique("encryption")?).with_clusters(2, 2, 4).with_pods(PodWiring::Unwired);
+        let demo = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/demo");
+        spec.clusters[0].nodes = 3;
+        let mesh = Mesh::start_with(spec, Programs::beside_this()?, flags, |_, _| Ok(demo.into()))?;
+        let (client, pods) =
+            (mesh.a.pod("client-a1")?.host().clone(), [mesh.a.pod("web-a2")?, mesh.b.pod("web-b2")?]);
+        let servers = [serve(pods[0].host())?, serve(pods[1].host())?];
+        let [near, far] = pods.map(|pod| SocketAddr::new(pod.address(), PORT));
+        Ok(Self { client, near, far, _servers: servers, mesh })
+    }
+
+    fn set_encryption(&self, is_on: bool) -> Result<()> {
+        let value = if is_on { "on" } else { "off" };
+        let output = self.mesh.clusterctl(&["connect", "a", "b", "--encryption", value])?.output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    }
+
+    fn plain_rate(&self, mode: Mode) -> Result<f64> {
+        Ok(load::client(&self.client, mode, self.near, BURST)?.rate)
+    }
+}
+
+/// Returns the CPU time per GB, and the time to leave a dead cluster.
+fn encrypted_path(ours: &Sample, rounds: usize, time: Duration) -> Result<[Figures; 2]> {
+    let (peer, [mut cost, mut leave]) = (WireGuardGo::start()?, <[Figures; 2]>::default());
+    for _ in 0..rounds {
+        ours.set_encryption(false)?;
+        cost[1].push(cpu_per_gb(&peer.client, peer.server, time)?);
+        leave[1].push(time_to_leave(&ours.mesh)?);
+        ours.set_encryption(true)?;
+        cost[0].push(cpu_per_gb(&ours.client, ours.far, time)?);
+        leave[0].push(time_to_leave(&ours.mesh)?);
+    }
+    Ok([cost, leave])
+}
+
+/// Returns the round trips of both meshes without encryption, then round trips and bulk with and without it.
+///
+/// The speed of a shared machine changes within seconds, so the meshes take turns in short bursts. Each is once the encrypted one.
+fn plain_path(meshes: &[Sample; 2], bursts: usize) -> Result<[Figures; 3]> {
+    let [mut noise, mut exchanges, mut bulk] = <[Figures; 3]>::default();
+    let measure = |pair: [&Sample; 2], mode, factor: f64, figures: &mut Figures| {
+        for side in [0, 1].repeat(bursts) {
+            figures[side].push(pair[side].plain_rate(mode)? * factor);
+        }
+        anyhow::Ok(())
+    };
+    meshes.iter().try_for_each(|mesh| mesh.set_encryption(false))?;
+    measure(meshes.each_ref(), Mode::Exchange, 1.0, &mut noise)?;
+    for pair in [[&meshes[0], &meshes[1]], [&meshes[1], &meshes[0]]] {
+        pair[0].set_encryption(true)?;
+        pair[1].set_encryption(false)?;
+        measure(pair, Mode::Exchange, 1.0, &mut exchanges)?;
+        measure(pair, Mode::Bulk, 8e-9, &mut bulk)?;
+    }
+    Ok([noise, exchanges, bulk])
 }
 
 fn serve(host: &Host) -> Result<Process> {
@@ -114,11 +166,14 @@ fn time_to_leave(mesh: &Mesh) -> Result<f64> {
         count("does not reply to probes") >= before + 2
     })?;
     let time = start.elapsed();
-    link.set_both(Impairment::NONE)?;
-    try_wait_until("the mesh to recover", WAIT_TIMEOUT, || {
+    let is_healthy = || {
         mesh.clusterctl(&["status"])
             .is_ok_and(|mut status| status.output().is_ok_and(|output| output.status.success()))
-    })?;
+    };
+    // Otherwise the reports of the outage could arrive during the next switch, and make it turn back.
+    try_wait_until("the status to show the outage", WAIT_TIMEOUT, || !is_healthy())?;
+    link.set_both(Impairment::NONE)?;
+    try_wait_until("the mesh to recover", WAIT_TIMEOUT, is_healthy)?;
     Ok(time.as_secs_f64() * 1000.0)
 }
 
