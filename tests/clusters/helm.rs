@@ -1,7 +1,5 @@
 //! Installs Landbridge with the real Helm, and operates it.
 
-use std::path::Path;
-
 use landbridge_lab::requirement::helm;
 use landbridge_lab::{Kubernetes, Programs};
 use serde_json::{Value, json};
@@ -32,10 +30,9 @@ pub(crate) fn import_image(cluster: &Kubernetes) {
 pub(crate) fn install(cluster: &Kubernetes, mut values: Value) -> String {
     let parent = tempfile::tempdir().unwrap();
     let chart = json!({"apiVersion": "v2", "name": "platform", "version": "1.0.0"});
-    let cgroup = if Path::new("/sys/fs/cgroup/unified").exists() { "/unified" } else { "" };
     values["cluster"] = json!({"name": "a", "id": 1});
     values["cni"]["confPath"] = "/opt/cni/net.d".into();
-    values["cgroup"]["hostRoot"] = format!("/sys/fs/cgroup{cgroup}").into();
+    values["cgroup"]["hostRoot"] = Kubernetes::cgroup_root().into();
     values["proxy"]["enabled"] = false.into();
     let values = json!({"global": {"team": "platform"}, "landbridge": values});
     let mut shell = cluster.control_plane().command("sh").unwrap();

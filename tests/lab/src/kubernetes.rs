@@ -154,6 +154,12 @@ impl Kubernetes {
         Ok(this)
     }
 
+    /// Where nodes have cgroup v2: the value of `cgroup.hostRoot` in a chart.
+    pub fn cgroup_root() -> &'static str {
+        const HYBRID: &str = "/sys/fs/cgroup/unified";
+        if Path::new(HYBRID).exists() { HYBRID } else { "/sys/fs/cgroup" }
+    }
+
     pub fn cluster(&self) -> &str {
         &self.cluster
     }

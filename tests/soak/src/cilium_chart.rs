@@ -6,10 +6,10 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use landbridge_lab::requirement::{etcd, helm, programs_of};
-use landbridge_lab::{ContainerImage, install_busybox, install_program, write_images};
+use landbridge_lab::{ContainerImage, Kubernetes, install_busybox, install_program, write_images};
 use serde_json::json;
 
-use crate::two_clusters::{TwoClusters, cgroup_root, kubectl, open_shop};
+use crate::two_clusters::{TwoClusters, kubectl, open_shop};
 
 const IMAGE: &str = "landbridge.test/cilium:1";
 /// The files of the build, and their places in the image.
@@ -92,7 +92,7 @@ fn install(clusters: &TwoClusters, flags: &[&str]) -> Result<()> {
         "securityContext": {"capabilities": {"cleanCiliumState": ["NET_ADMIN", "SYS_ADMIN"], "ciliumAgent": [
             "CHOWN", "KILL", "NET_ADMIN", "NET_RAW", "IPC_LOCK", "SYS_ADMIN", "DAC_OVERRIDE", "FOWNER", "SETGID", "SETUID", "SYSLOG",
         ]}},
-        "cgroup": {"autoMount": {"enabled": false}, "hostRoot": cgroup_root()},
+        "cgroup": {"autoMount": {"enabled": false}, "hostRoot": Kubernetes::cgroup_root()},
     });
     fs::write(clusters.file("cilium.json"), values.to_string())?;
     upgrade(clusters, &[&["--install", "--values=cilium.json"], flags].concat())

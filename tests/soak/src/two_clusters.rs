@@ -104,15 +104,10 @@ impl TwoClusters {
     /// Installs Landbridge with the image of `cargo xtask images`.
     pub fn install(&self, cluster: &Kubernetes, flags: &str) -> Result<()> {
         cluster.import_images(&self.programs.folder().join("../images/landbridge.tar"))?;
-        let (name, cgroup) = (cluster.cluster(), cgroup_root());
+        let (name, cgroup) = (cluster.cluster(), Kubernetes::cgroup_root());
         let values = format!("cni.confPath=/opt/cni/net.d,cgroup.hostRoot={cgroup},proxy.enabled=false");
         self.clusterctl(&format!("install --context {name} --wait {flags} --set {values}"), 0, "").map(drop)
     }
-}
-
-/// Where nodes have cgroup v2.
-pub fn cgroup_root() -> &'static str {
-    if Path::new("/sys/fs/cgroup/unified").exists() { "/sys/fs/cgroup/unified" } else { "/sys/fs/cgroup" }
 }
 
 pub fn kubectl(cluster: &Kubernetes, words: &str) -> Result<String> {

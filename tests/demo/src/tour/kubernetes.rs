@@ -8,7 +8,6 @@ use std::env;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
@@ -153,7 +152,6 @@ impl Tour {
     /// Writes the values that differ from those of other clusters, because nodes are network namespaces.
     fn write_values(&self, cluster: &str) -> anyhow::Result<String> {
         let id = if cluster == "a" { 1 } else { 2 };
-        let cgroup = if PathBuf::from("/sys/fs/cgroup/unified").exists() { "/unified" } else { "" };
         let values = json!({
             "cluster": {"name": cluster, "id": id},
             "ipam": {"operator": {
@@ -165,7 +163,7 @@ impl Tour {
             // The upgrade adds two.
             "apiserver": {"replicas": 1},
             "cni": {"confPath": "/opt/cni/net.d"},
-            "cgroup": {"hostRoot": format!("/sys/fs/cgroup{cgroup}")},
+            "cgroup": {"hostRoot": Kubernetes::cgroup_root()},
         });
         let path = self.lab.data().join(format!("{cluster}.yaml"));
         // JSON is YAML.
