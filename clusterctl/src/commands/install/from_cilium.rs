@@ -130,7 +130,7 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
         cluster.others.extend(list(client, (version, kind), true).await?);
     }
     for kind in ["Namespace", "Node", "Pod", "Service"] {
-        let objects = list(client, ("v1", kind), true).await?.into_iter();
+        let objects = list(client, ("v1", kind), kind != "Service").await?.into_iter();
         // Cilium's own pods and services end with it.
         cluster.annotated.extend(objects.filter(|object| {
             object.labels().get("app.kubernetes.io/part-of").is_none_or(|app| app != "cilium")

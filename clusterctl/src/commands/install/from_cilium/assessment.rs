@@ -35,8 +35,8 @@ pub(super) const UNREAD_KINDS: [(&str, &str, &str); 10] = [
     ("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy", "it has no effect"),
 ];
 
-/// A setting, the values that matter, and what follows from them.
-const SETTINGS: [(&str, &[&str], Outcome, &str); 25] = [
+/// A setting, the values that matter (none for all), and what follows from them.
+const SETTINGS: [(&str, &[&str], Outcome, &str); 27] = [
     ("enable-hubble", &["true"], Works, "Hubble's command line and relay read the flows"),
     ("enable-host-firewall", &["true"], Works, "host policies apply"),
     (
@@ -116,6 +116,18 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 25] = [
     ("enable-gateway-api", &["true"], Missing, "there is no Gateway API"),
     ("enable-bgp-control-plane", &["true"], Missing, "there is no BGP"),
     ("enable-ip-masq-agent", &["true"], Missing, "all traffic that leaves the mesh is masqueraded, or none"),
+    (
+        "ipv4-native-routing-cidr",
+        &[],
+        Differs,
+        "traffic to hosts of this range outside of the mesh is masqueraded, too",
+    ),
+    (
+        "hubble-metrics",
+        &[],
+        Differs,
+        "the metrics of Hubble and their labels are fixed, see docs/monitoring.md",
+    ),
     ("enable-vtep", &["true"], Missing, "there are no tunnels to outside devices"),
 ];
 
@@ -171,7 +183,7 @@ pub(super) struct CiliumCluster {
     pub(super) policies: Vec<DynamicObject>,
     /// Of [`UNREAD_KINDS`].
     pub(super) others: Vec<DynamicObject>,
-    /// Objects that may have annotations of Cilium.
+    /// Objects that may have annotations of Cilium. Only Services have more than their metadata.
     pub(super) annotated: Vec<DynamicObject>,
 }
 
@@ -218,7 +230,7 @@ fn some_of<'a>(objects: impl Iterator<Item = &'a DynamicObject>) -> Option<Strin
 impl CiliumCluster {
     pub(super) fn assess(&self) -> Assessment {
         let settings = SETTINGS.into_iter().filter_map(|(key, values, outcome, text)| {
-            let value = self.setting(key).filter(|value| values.contains(value))?;
+            let value = self.setting(key).filter(|value| values.is_empty() || values.contains(value))?;
             Some((outcome, format!("{key}={value}: {text}")))
         });
         let kinds = UNREAD_KINDS.into_iter().filter_map(|(_, unread, text)| {
@@ -226,12 +238,25 @@ impl CiliumCluster {
             Some((Missing, format!("{names}: not read; {text}")))
         });
         let (values, unnamed) = self.values();
-        let all = settings.chain(self.policies()).chain(kinds).chain(self.annotations()).chain(unnamed);
+        let external = self.with_external_ips().map(|names| {
+            (Works, format!("externalIPs of {names}, because the values have externalIPs.enabled"))
+        });
+        let all = settings
+            .chain(self.policies())
+            .chain(kinds)
+            .chain(self.annotations())
+            .chain(external)
+            .chain(unnamed);
         Assessment { findings: all.map(|(outcome, text)| Finding { outcome, text }).collect(), values }
     }
 
     fn setting(&self, key: &str) -> Option<&str> {
         self.config.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())
+    }
+
+    /// Landbridge ignores these addresses by default.
+    fn with_external_ips(&self) -> Option<String> {
+        some_of(self.annotated.iter().filter(|object| object.data["spec"]["externalIPs"][0].is_string()))
     }
 
     fn policies(&self) -> Vec<(Outcome, String)> {
@@ -304,6 +329,9 @@ impl CiliumCluster {
         if let Some(mode @ ("generic-veth" | "aws-cni")) = self.setting("cni-chaining-mode") {
             set("cni.chainingMode", json!(mode));
         }
+        if self.with_external_ips().is_some() {
+            set("externalIPs.enabled", json!(true));
+        }
         if let Some(service) = &self.store_service {
             set("clustermesh.apiserver.service.type", json!(service));
         }
@@ -332,6 +360,7 @@ mod tests {
             "cluster-name": "7", "cluster-id": "7", "ipam": "cluster-pool", "cluster-pool-ipv4-cidr": "10.7.0.0/16 10.8.0.0/16",
             "tunnel-protocol": "geneve", "tunnel-port": "0", "enable-wireguard": "true", "enable-ipsec": "false", "devices": "eth0 eth1",
             "node-port-range": "20000,21000", "kube-proxy-replacement": "true", "bpf-lb-mode": "dsr",
+            "ipv4-native-routing-cidr": "10.0.0.0/8",
         });
         let object = |kind: &str, annotations: Value, spec: Value| {
             let metadata = json!({"name": "x", "namespace": "shop", "annotations": annotations});
@@ -356,17 +385,19 @@ mod tests {
                 policy(json!({"ports": [{"port": "80"}], "listener": {"name": "l"}})),
             ],
             others: vec![object("CiliumEgressGatewayPolicy", json!({}), json!({}))],
-            annotated: vec![object("Service", annotations, json!({}))],
+            annotated: vec![object("Service", annotations, json!({"externalIPs": ["192.0.2.1"]}))],
         };
         let Assessment { findings, values } = cluster.assess();
         let expected = [
             (Differs, "enable-wireguard=true"),
             (Missing, "bpf-lb-mode=dsr"),
+            (Differs, "ipv4-native-routing-cidr=10.0.0.0/8"),
             (Works, "1 of 2 policies"),
             (Missing, "CiliumNetworkPolicy shop/x: spec.ingress[0].toPorts[0].listener"),
             (Missing, "CiliumEgressGatewayPolicy shop/x"),
             (Works, "annotation service.cilium.io/global of Service shop/x"),
             (Missing, "annotation service.cilium.io/node"),
+            (Works, "externalIPs of Service shop/x"),
         ];
         let fits = |(finding, (outcome, start)): (&Finding, (Outcome, &str))| {
             finding.outcome == outcome && finding.text.starts_with(start)
@@ -378,8 +409,9 @@ mod tests {
             &values["devices"],
             &values["nodePort"]["range"],
             &values["tunnelProtocol"],
+            &values["externalIPs"]["enabled"],
         ];
-        assert_eq!(json!(shown), json!([true, "eth0,eth1", "20000-21000", "geneve"]));
+        assert_eq!(json!(shown), json!([true, "eth0,eth1", "20000-21000", "geneve", true]));
     }
 
     #[test]
