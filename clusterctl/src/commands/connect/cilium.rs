@@ -30,7 +30,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use self::installation::Installation;
+use self::installation::{Installation, STORE_CERTIFICATE};
 use self::peer_files::{AGENTS, Access, KVSTOREMESH, USERS, USERS_FILE};
 use crate::client::contexts::{self, ClusterContext};
 use crate::client::kubernetes::{self, NotInstalled, api_error, namespace_of};
@@ -84,7 +84,7 @@ impl Cilium {
     }
 
     pub(super) fn describe(&self) -> anyhow::Result<DescribeClusterResponse> {
-        self.installation.describe(&self.options.cilium_pod_cidr)
+        self.installation.describe(&self.options.cilium_pod_cidr, SystemTime::now())
     }
 
     /// Has only the nodes. Those that are ready count as reporting.
@@ -226,6 +226,7 @@ async fn read(client: &Client, namespace: &str) -> anyhow::Result<Installation> 
         // Only a guess depends on it.
         kubeadm: config_map("kube-system", "kubeadm-config").await.ok().flatten().unwrap_or_default(),
         ca: secret("cilium-ca").await?.unwrap_or_default(),
+        store_certificate: secret(STORE_CERTIFICATE).await?.and_then(|mut files| files.remove("tls.crt")),
         peer_files: secret(AGENTS).await?.map(|files| files.into_keys().collect()),
         has_kvstoremesh: secret(KVSTOREMESH).await?.is_some(),
         has_users: config_map(namespace, USERS).await?.is_some(),

@@ -4,17 +4,21 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::time::SystemTime;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::ResourceExt as _;
 use landbridge_api::admin::{DescribeClusterResponse, GetStatusResponse, NodeStatus};
-use landbridge_apiserver::pki::Certificate;
+use landbridge_apiserver::pki::{Certificate, CertificateError};
 use landbridge_kvstore_schema::{ClusterName, IpPrefix, TunnelProtocol};
 use serde_json::Value;
 
 use crate::commands::install::rollout::is_ready;
 
+/// The Secret with the certificate of its store.
+pub(super) const STORE_CERTIFICATE: &str = "clustermesh-apiserver-server-cert";
+const END: &str = "-----END CERTIFICATE-----\n";
 /// Maximum number of URLs with a node port.
 const MAX_NODE_URLS: usize = 5;
 /// Settings with a value that Landbridge cannot work with, and the way out in terms of the chart.
@@ -39,6 +43,8 @@ pub(super) struct Installation {
     pub(super) kubeadm: BTreeMap<String, String>,
     /// Content of cilium-ca.
     pub(super) ca: BTreeMap<String, String>,
+    /// The certificate of its store, if the chart has put it into the usual Secret.
+    pub(super) store_certificate: Option<String>,
     /// The keys of cilium-clustermesh, if that exists.
     pub(super) peer_files: Option<Vec<String>>,
     pub(super) has_kvstoremesh: bool,
@@ -60,39 +66,81 @@ impl Installation {
 
     /// Returns the certificate of the CA, and its key.
     pub(super) fn ca(&self) -> anyhow::Result<(&str, &str)> {
-        let found = self.ca.get("ca.crt").zip(self.ca.get("ca.key"));
-        let (certificate, key) =
-            found.context("the Secret cilium-ca lacks ca.crt or ca.key: put the CA of its store there")?;
+        // The second name is that of cert-manager.
+        let pair = |name| self.ca.get(&format!("{name}.crt")).zip(self.ca.get(&format!("{name}.key")));
+        let (certificate, key) = ["ca", "tls"]
+            .into_iter()
+            .find_map(pair)
+            .context("the Secret cilium-ca lacks ca.crt or ca.key: put the CA of its store there")?;
         Ok((certificate, key))
+    }
+
+    /// Returns the CA, if we could read the store with a certificate that it signs.
+    fn usable_ca(&self, now: SystemTime) -> anyhow::Result<Certificate> {
+        let first =
+            |chain: &str| Certificate::from_pem(chain.split_inclusive(END).next().unwrap_or_default());
+        let ca = first(self.ca()?.0).and_then(|ca| ca.check_ca(now).map(|()| ca));
+        let ca = ca.map_err(|error| match error {
+            CertificateError::OtherCa { .. } => {
+                anyhow!("the Secret cilium-ca has an intermediate CA: give its store a self-signed one with tls.ca")
+            }
+            error => anyhow!("the CA in the Secret cilium-ca: {error}"),
+        })?;
+        let checked = self.store_certificate.as_deref().map(|store| first(store)?.check_signed_by(&ca, now));
+        match checked {
+            None | Some(Ok(())) => Ok(ca),
+            Some(Err(CertificateError::OtherCa { .. })) => bail!(
+                "the Secret cilium-ca is not the CA of the Secret {STORE_CERTIFICATE}: put that CA there, or issue the certificates again"
+            ),
+            Some(Err(error)) => bail!("the Secret {STORE_CERTIFICATE}: {error}"),
+        }
     }
 
     /// `pod_cidrs` replace those in the settings, unless they are empty.
     ///
     /// # Errors
     /// All reasons why the cluster cannot be a peer.
-    pub(super) fn describe(&self, pod_cidrs: &[IpPrefix]) -> anyhow::Result<DescribeClusterResponse> {
+    pub(super) fn describe(
+        &self,
+        pod_cidrs: &[IpPrefix],
+        now: SystemTime,
+    ) -> anyhow::Result<DescribeClusterResponse> {
         let (store_endpoints, pod_cidrs) =
             (self.store_urls(), if pod_cidrs.is_empty() { self.pod_cidrs() } else { pod_cidrs.to_vec() });
         let has_tunnels = self.setting("routing-mode") != Some("native");
         let settings =
             UNSUPPORTED.iter().map(|(key, value, reason)| (self.setting(key) == Some(value), *reason));
+        let service = self.service.as_ref().and_then(|service| service.spec.as_ref()?.type_.as_deref());
+        let ca = self.usable_ca(now);
+        let ca_problem = ca.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let others = [
             (self.service.is_none(), "it publishes no records: set clustermesh.useAPIServer=true"),
             (
                 self.service.is_some() && store_endpoints.is_empty(),
-                "its Service clustermesh-apiserver has neither a load balancer nor a node port: set clustermesh.apiserver.service.type",
+                match service {
+                    Some("LoadBalancer") => {
+                        "its Service clustermesh-apiserver waits for a load balancer: see its events"
+                    }
+                    Some("NodePort") => {
+                        "no node is ready to serve the node port of its store: see `kubectl get nodes`"
+                    }
+                    _ => {
+                        "its Service clustermesh-apiserver is internal: set clustermesh.apiserver.service.type=NodePort"
+                    }
+                },
             ),
             (self.peer_files.is_none(), "it reads no peers: set clustermesh.config.enabled=true"),
             (
                 self.peer_files.is_some() && self.service.is_some() && !self.has_users,
                 "all its peers share one user: set clustermesh.apiserver.tls.authMode=migration",
             ),
+            (self.service.is_some() && ca.is_err(), &ca_problem),
             (pod_cidrs.is_empty(), "its settings have no pod CIDR: use --cilium-pod-cidr"),
         ];
         let reasons: Vec<_> =
             settings.chain(others).filter_map(|(applies, reason)| applies.then_some(reason)).collect();
         ensure!(reasons.is_empty(), "Cilium's settings allow no connection:\n  - {}", reasons.join("\n  - "));
-        let ca = Certificate::from_pem(self.ca()?.0).context("cannot read the Secret cilium-ca")?;
+        let ca = ca?;
         let protocol = self.setting("tunnel-protocol").unwrap_or("vxlan").parse::<TunnelProtocol>();
         let protocol = protocol.map_err(|error| anyhow!("tunnel-protocol in cilium-config: {error}"))?;
         let tunnel_port = Some(self.number("tunnel-port", 0)?)
@@ -216,9 +264,37 @@ fn internal_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use rcgen::{
+        BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, Issuer, KeyPair, date_time_ymd,
+    };
     use serde_json::{from_value, json};
 
     use super::*;
+
+    fn certificate(name: &str, signer: Option<&Issuer<'_, KeyPair>>) -> CertifiedIssuer<'static, KeyPair> {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        params.distinguished_name.push(DnType::CommonName, name);
+        (params.is_ca, params.not_after) =
+            (IsCa::Ca(BasicConstraints::Unconstrained), date_time_ymd(2000, 1, 1));
+        params.not_before = date_time_ymd(1970, 1, 1);
+        if name == "expired" {
+            params.not_after = params.not_before;
+        }
+        match signer {
+            Some(signer) => CertifiedIssuer::signed_by(params, key, signer).unwrap(),
+            None => CertifiedIssuer::self_signed(params, key).unwrap(),
+        }
+    }
+
+    fn secret(name: &str, certificate: &str) -> BTreeMap<String, String> {
+        [(format!("{name}.crt"), certificate.to_owned()), (format!("{name}.key"), String::new())].into()
+    }
+
+    fn now() -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_mins(1)
+    }
 
     fn installation(settings: &[(&str, &str)]) -> Installation {
         let usual = [
@@ -236,6 +312,7 @@ mod tests {
                 .chain(settings)
                 .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
                 .collect(),
+            ca: secret("ca", &certificate("root", None).pem()),
             peer_files: Some(vec!["b".to_owned(), "b.etcd-client.key".to_owned()]),
             has_users: true,
             service: from_value(
@@ -251,7 +328,7 @@ mod tests {
     fn all_unsupported_settings_are_named_at_once() {
         let mut found = installation(&[("enable-wireguard", "true"), ("ipam", "eni")]);
         found.has_users = false;
-        let error = found.describe(&[]).unwrap_err().to_string();
+        let error = found.describe(&[], now()).unwrap_err().to_string();
         let advice: Vec<_> = error.lines().skip(1).filter_map(|line| line.rsplit(' ').next()).collect();
         let expected =
             ["encryption.enabled=false", "clustermesh.apiserver.tls.authMode=migration", "--cilium-pod-cidr"];
@@ -260,6 +337,29 @@ mod tests {
         let with_tunnels =
             DescribeClusterResponse { tunnel_port: 8472, ..DescribeClusterResponse::default() };
         assert!(native.check_peer(&with_tunnels).is_err() && found.check_peer(&with_tunnels).is_ok());
+    }
+
+    /// Users have reported these: cilium-cli 1898, and cilium 32076, 43099 and 47351.
+    #[test]
+    fn certificates_that_cannot_work_are_named_before_any_change() {
+        let (root, other) = (certificate("root", None), certificate("root", None));
+        let [store, expired, intermediate] =
+            ["store", "expired", "intermediate"].map(|name| certificate(name, Some(&root)).pem());
+        for (ca, store, expected) in [
+            (secret("ca", &root.pem()), store.clone(), ""),
+            (secret("tls", &root.pem()), store.clone() + &root.pem(), ""),
+            (BTreeMap::new(), store.clone(), "lacks ca.crt or ca.key"),
+            (secret("ca", &other.pem()), store.clone(), "is not the CA of"),
+            (secret("ca", &(intermediate + &root.pem())), store, "an intermediate CA"),
+            (secret("ca", &root.pem()), expired, "it expired 60 s ago"),
+        ] {
+            let found = Installation { ca, store_certificate: Some(store), ..installation(&[]) };
+            let error = found.describe(&[], now()).err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(
+                error.contains(expected) && error.is_empty() == expected.is_empty(),
+                "{expected}: {error}"
+            );
+        }
     }
 
     #[test]
