@@ -216,6 +216,13 @@ do not arrive any more.
 
 Run `clusterctl connect` again. It renews the certificate."
 
+    PEER_ADDRESSES "M0406" Peers "connected clusters know where the store is"
+    "The store of this cluster has moved, and a cluster with Cilium keeps the addresses that it was given. Its clients still
+use pods that have ended.
+
+Run `clusterctl connect` again. For an address that lasts, set clustermesh.apiserver.service.type=LoadBalancer, or
+clustermesh.apiserver.publicURLs."
+
     RESPONSE "M0501" Mesh "all clusters respond"
     "`clusterctl` gets no response from the admin API of a cluster. That does not mean that its traffic is affected.
 

@@ -96,6 +96,11 @@ spec:
                     items:
                       type: string
                     type: array
+                  givenURLs:
+                    description: URLs of this cluster's store that a peer with Cilium was given.
+                    items:
+                      type: string
+                    type: array
                   nodeAddresses:
                     default: []
                     description: Addresses of the peer's nodes when it was connected.

@@ -180,6 +180,7 @@ impl AdminContext {
             unconfirmed_until: confirmed.is_none().then(|| deadline(now, timeout_seconds)),
             encryption: kept.map_or(requested, |known| known.encryption),
             is_cilium: description.is_cilium,
+            given_urls: if description.is_cilium { self.store_endpoints() } else { Vec::new() },
             flow_relays: known.remove(&peer.name).map(|known| known.flow_relays).unwrap_or_default(),
         };
         self.extend_reader(&peer.name, deadline(now, timeout_seconds)).await?;

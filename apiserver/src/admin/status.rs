@@ -44,6 +44,8 @@ pub(super) struct StatusSnapshot {
     /// Within the cluster.
     pub(super) encryption: EncryptionMode,
     pub(super) replicas: Vec<ReplicaStatus>,
+    /// Where peers reach the store.
+    pub(super) store_urls: Vec<String>,
     pub(super) nodes: BTreeMap<ObjectName, Node>,
     pub(super) reports: BTreeMap<ObjectName, NodeReport>,
     pub(super) peers: BTreeMap<ClusterName, PeerSnapshot>,

@@ -96,6 +96,7 @@ fn peer() -> Peer {
         unconfirmed_until: None,
         flow_relays: Vec::new(),
         is_cilium: false,
+        given_urls: Vec::new(),
     }
 }
 

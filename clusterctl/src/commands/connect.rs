@@ -362,6 +362,10 @@ fn agree_to_cilium(own: &Side, other: &Side, options: Options, is_connected: boo
     for change in other.api.cilium().into_iter().flat_map(|cilium| cilium.changes(&own.description.name)) {
         options.progress.step(format_args!("  - {}", escaped(&change)))?;
     }
+    let urls = escaped(&own.description.store_endpoints.join(", "));
+    options
+        .progress
+        .step(format_args!("  - it reads the store of {own} at {urls}; if that moves, connect again"))?;
     let plain = format!("the traffic between {own} and {other} will not be encrypted");
     options.progress.step(format_args!("  {} {plain}", Mark::Warning))?;
     let is_alone = options.progress == Progress::Steps;

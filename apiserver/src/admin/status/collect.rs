@@ -59,6 +59,7 @@ impl AdminContext {
             is_publisher: *self.is_publisher.borrow(),
             encryption: self.config.encryption,
             replicas,
+            store_urls: self.store_endpoints(),
             nodes: nodes.records.clone(),
             reports,
             peers: peers.records.iter().map(peer_snapshot).collect(),

@@ -175,7 +175,20 @@ fn peer_problems(
 ) {
     let (state, message) = peer.state.summary(snapshot.now);
     if state != "synced" {
-        problems.push(&checks::PEER_SYNC, format!("cluster {name} is {state}: {message}"));
+        let is_forgotten = peer.record.is_cilium && message.contains("permission denied");
+        let hint = if is_forgotten {
+            "; after an upgrade of Cilium's chart, run clusterctl connect again"
+        } else {
+            ""
+        };
+        problems.push(&checks::PEER_SYNC, format!("cluster {name} is {state}: {message}{hint}"));
+    }
+    let given = &peer.record.given_urls;
+    if !given.is_empty() && !given.iter().any(|url| snapshot.store_urls.contains(url)) {
+        problems.push(&checks::PEER_ADDRESSES, format!(
+            "cluster {name} gets no changes, because it knows our store only at {}; run clusterctl connect again",
+            given.join(", ")
+        ));
     }
     if let Some(until) = peer.record.unconfirmed_until {
         let left = until.saturating_sub(snapshot.now_seconds).max(0);

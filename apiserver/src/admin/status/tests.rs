@@ -53,6 +53,7 @@ fn snapshot() -> StatusSnapshot {
         unconfirmed_until: None,
         flow_relays: Vec::new(),
         is_cilium: false,
+        given_urls: vec!["https://gone:2379".to_owned(), "https://paris:2379".to_owned()],
     };
     let mut state = PeerState::new();
     state.phase = Phase::Synced;
@@ -65,6 +66,7 @@ fn snapshot() -> StatusSnapshot {
         revision: Ok(12),
         is_publisher: true,
         replicas: vec![],
+        store_urls: vec!["https://paris:2379".to_owned()],
         nodes: [(name("n1"), node)].into(),
         reports: [(name("n1"), report)].into(),
         peers: [(
@@ -175,6 +177,18 @@ fn each_problem_is_reported() {
             counts.refusals = vec!["cilium/state/x: taken".to_owned()];
         },
         "cluster lyon: refused 2 of its records, such as cilium/state/x: taken",
+    );
+    only(
+        |snapshot| lyon(snapshot).record.given_urls = vec!["https://192.0.2.1:2379".to_owned()],
+        "it knows our store only at https://192.0.2.1:2379",
+    );
+    only(
+        |snapshot| {
+            let since = snapshot.now.checked_sub(Duration::from_secs(9)).unwrap_or(snapshot.now);
+            lyon(snapshot).state.outage = Some(Outage { since, message: "permission denied".to_owned() });
+            lyon(snapshot).record.is_cilium = true;
+        },
+        "an upgrade of Cilium's chart",
     );
     only(|snapshot| lyon(snapshot).certificate = None, "no client certificate");
     only(|snapshot| lyon(snapshot).certificate = Some(valid_for(-1)), "has expired");

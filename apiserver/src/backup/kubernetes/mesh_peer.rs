@@ -98,6 +98,9 @@ pub struct PeerConnection {
     /// Whether the peer runs Cilium.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cilium: bool,
+    /// URLs of this cluster's store that a peer with Cilium was given.
+    #[serde(default, rename = "givenURLs", skip_serializing_if = "Vec::is_empty")]
+    pub given_urls: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -165,6 +168,7 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
                 unconfirmed_until: peer.unconfirmed_until,
                 flow_relays: peer.flow_relays,
                 cilium: peer.is_cilium,
+                given_urls: peer.given_urls,
                 encryption: (peer.encryption != EncryptionMode::Off)
                     .then(|| peer.encryption.name().to_owned()),
             });
@@ -202,6 +206,7 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
             unconfirmed_until: connection.unconfirmed_until,
             flow_relays: connection.flow_relays,
             is_cilium: connection.cilium,
+            given_urls: connection.given_urls,
             encryption: (connection.encryption).map_or(EncryptionMode::Off, |name| {
                 EncryptionMode::from_name(&name).unwrap_or(EncryptionMode::On)
             }),
@@ -247,6 +252,7 @@ mod tests {
             unconfirmed_until: None,
             flow_relays: vec!["https://192.0.2.2:4245".to_owned()],
             is_cilium: false,
+            given_urls: vec!["https://192.0.2.1:2379".to_owned()],
             encryption: EncryptionMode::On,
         };
         let text = |value| String::from_utf8(value).unwrap();

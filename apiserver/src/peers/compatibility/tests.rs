@@ -73,6 +73,7 @@ fn nice(ca: &Certificate) -> (ClusterName, Peer) {
         unconfirmed_until: None,
         flow_relays: Vec::new(),
         is_cilium: false,
+        given_urls: Vec::new(),
     };
     (cluster("nice"), peer)
 }

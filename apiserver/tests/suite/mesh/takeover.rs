@@ -63,6 +63,7 @@ async fn only_the_publisher_writes() {
         unconfirmed_until: None,
         flow_relays: Vec::new(),
         is_cilium: false,
+        given_urls: Vec::new(),
     };
     store_client.put(&Peer::key(&name).to_string(), peer.encode(), None).await.unwrap();
     // The publisher has to purge this former peer.

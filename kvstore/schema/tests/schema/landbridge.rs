@@ -239,6 +239,7 @@ fn json_of_pods_peers_and_reports_is_stable() {
         unconfirmed_until: Some(7),
         flow_relays: Vec::new(),
         is_cilium: false,
+        given_urls: Vec::new(),
     };
     assert_eq!(
         encoded(&peer),

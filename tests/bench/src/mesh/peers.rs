@@ -172,6 +172,7 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
             unconfirmed_until: None,
             flow_relays: Vec::new(),
             is_cilium: false,
+            given_urls: Vec::new(),
         };
         records.push((Peer::key(name).to_string(), peer.encode()));
     }

@@ -45,6 +45,9 @@ pub struct Peer {
     /// It runs Cilium, and so neither reads nor writes the records in `landbridge/shared/`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_cilium: bool,
+    /// The URLs of our store that a peer with Cilium was given. It learns no others by itself.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub given_urls: Vec<String>,
 }
 
 impl LandbridgeRecord for Peer {}
