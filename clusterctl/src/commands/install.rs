@@ -10,7 +10,7 @@
 
 mod chart;
 mod facts;
-mod from_cilium;
+pub(super) mod from_cilium;
 mod migrate;
 mod node_checks;
 mod objects;

@@ -14,6 +14,7 @@ use kube::{Api, Client, Error, ResourceExt as _};
 use landbridge_output::{Format, Mark, escaped, print_line};
 use serde_json::json;
 
+pub(crate) use self::assessment::setting;
 use self::assessment::{Assessment, CiliumCluster, Outcome, UNREAD_KINDS};
 use super::values::Values;
 use crate::client::kubernetes::{api_error, connect, namespace_of};

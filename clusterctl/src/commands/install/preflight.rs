@@ -36,7 +36,7 @@ const OTHERS: [(&str, &str, &str); 15] = [
     (
         "cilium",
         "Cilium",
-        "run: cilium uninstall; then delete /etc/cni/net.d/05-cilium.conflist on all nodes, and restart them",
+        "uninstall it, as docs/from-cilium.md says; then delete /etc/cni/net.d/05-cilium.conflist on all nodes, and restart them",
     ),
     ("canal", "Canal", "uninstall it as you installed it, then delete the interface flannel.1 on all nodes"),
     (

@@ -9,6 +9,7 @@ use kube::api::DynamicObject;
 use landbridge_api::checks;
 use landbridge_api::policies::File;
 use landbridge_apiserver::admin::policies::lint_files;
+use landbridge_kvstore_schema::IpPrefix;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -36,7 +37,7 @@ pub(super) const UNREAD_KINDS: [(&str, &str, &str); 10] = [
 ];
 
 /// A setting, the values that matter (none for all), and what follows from them.
-const SETTINGS: [(&str, &[&str], Outcome, &str); 27] = [
+const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
     ("enable-hubble", &["true"], Works, "Hubble's command line and relay read the flows"),
     ("enable-host-firewall", &["true"], Works, "host policies apply"),
     (
@@ -128,6 +129,13 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 27] = [
         Differs,
         "the metrics of Hubble and their labels are fixed, see docs/monitoring.md",
     ),
+    ("enable-k8s-networkpolicy", &["false"], Missing, "objects of the kind NetworkPolicy always apply"),
+    (
+        "enable-cilium-network-policy",
+        &["false"],
+        Missing,
+        "objects of the kind CiliumNetworkPolicy always apply",
+    ),
     ("enable-vtep", &["true"], Missing, "there are no tunnels to outside devices"),
 ];
 
@@ -207,6 +215,19 @@ pub(super) struct Assessment {
     pub(super) values: Value,
 }
 
+/// Returns a value of cilium-config. Switches are `true` or `false`, although Go's `ParseBool` knows more ways to write them.
+pub(crate) fn setting<'a>(config: &'a BTreeMap<String, String>, key: &str) -> Option<&'a str> {
+    let is_switch = key.contains("enable-");
+    match config.get(key)?.trim() {
+        "" => None,
+        "True" | "TRUE" => Some("true"),
+        "False" | "FALSE" => Some("false"),
+        "1" | "t" | "T" if is_switch => Some("true"),
+        "0" | "f" | "F" if is_switch => Some("false"),
+        value => Some(value),
+    }
+}
+
 fn kind(object: &DynamicObject) -> &str {
     object.types.as_ref().map_or("", |types| &types.kind)
 }
@@ -218,6 +239,12 @@ fn name(object: &DynamicObject) -> String {
         object.namespace().map(|namespace| namespace + "/").unwrap_or_default(),
         object.name_any()
     )
+}
+
+/// The `externalIPs` of a Service. Landbridge ignores them by default.
+fn external_cidrs(object: &DynamicObject) -> impl Iterator<Item = String> {
+    let addresses = object.data["spec"]["externalIPs"].as_array().into_iter().flatten();
+    addresses.filter_map(|address| Some(IpPrefix::host(address.as_str()?.parse().ok()?).to_string()))
 }
 
 fn some_of<'a>(objects: impl Iterator<Item = &'a DynamicObject>) -> Option<String> {
@@ -238,25 +265,25 @@ impl CiliumCluster {
             Some((Missing, format!("{names}: not read; {text}")))
         });
         let (values, unnamed) = self.values();
-        let external = self.with_external_ips().map(|names| {
-            (Works, format!("externalIPs of {names}, because the values have externalIPs.enabled"))
+        let external = some_of(self.annotated.iter().filter(|object| external_cidrs(object).next().is_some())).map(|names| {
+            let advice = "they work for the addresses in externalIPs.cidrs. Check these values: any tenant can have added one";
+            (Differs, format!("externalIPs of {names}: {advice}"))
         });
+        let mask = self.setting("cluster-pool-ipv4-mask-size").filter(|size| *size != "24");
+        let mask =
+            mask.map(|size| (Differs, format!("cluster-pool-ipv4-mask-size={size}: each node gets a /24")));
         let all = settings
             .chain(self.policies())
             .chain(kinds)
             .chain(self.annotations())
             .chain(external)
+            .chain(mask)
             .chain(unnamed);
         Assessment { findings: all.map(|(outcome, text)| Finding { outcome, text }).collect(), values }
     }
 
     fn setting(&self, key: &str) -> Option<&str> {
-        self.config.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())
-    }
-
-    /// Landbridge ignores these addresses by default.
-    fn with_external_ips(&self) -> Option<String> {
-        some_of(self.annotated.iter().filter(|object| object.data["spec"]["externalIPs"][0].is_string()))
+        setting(&self.config, key)
     }
 
     fn policies(&self) -> Vec<(Outcome, String)> {
@@ -329,8 +356,9 @@ impl CiliumCluster {
         if let Some(mode @ ("generic-veth" | "aws-cni")) = self.setting("cni-chaining-mode") {
             set("cni.chainingMode", json!(mode));
         }
-        if self.with_external_ips().is_some() {
-            set("externalIPs.enabled", json!(true));
+        let external: BTreeSet<_> = self.annotated.iter().flat_map(external_cidrs).collect();
+        if !external.is_empty() {
+            set("externalIPs", json!({"enabled": true, "cidrs": external}));
         }
         if let Some(service) = &self.store_service {
             set("clustermesh.apiserver.service.type", json!(service));
@@ -358,7 +386,7 @@ mod tests {
     fn settings_objects_and_annotations_are_sorted_by_their_fate() {
         let config = json!({
             "cluster-name": "7", "cluster-id": "7", "ipam": "cluster-pool", "cluster-pool-ipv4-cidr": "10.7.0.0/16 10.8.0.0/16",
-            "tunnel-protocol": "geneve", "tunnel-port": "0", "enable-wireguard": "true", "enable-ipsec": "false", "devices": "eth0 eth1",
+            "tunnel-protocol": "geneve", "tunnel-port": "0", "enable-wireguard": "1", "enable-ipsec": "False", "devices": "eth0 eth1",
             "node-port-range": "20000,21000", "kube-proxy-replacement": "true", "bpf-lb-mode": "dsr",
             "ipv4-native-routing-cidr": "10.0.0.0/8",
         });
@@ -397,7 +425,7 @@ mod tests {
             (Missing, "CiliumEgressGatewayPolicy shop/x"),
             (Works, "annotation service.cilium.io/global of Service shop/x"),
             (Missing, "annotation service.cilium.io/node"),
-            (Works, "externalIPs of Service shop/x"),
+            (Differs, "externalIPs of Service shop/x"),
         ];
         let fits = |(finding, (outcome, start)): (&Finding, (Outcome, &str))| {
             finding.outcome == outcome && finding.text.starts_with(start)
@@ -409,9 +437,9 @@ mod tests {
             &values["devices"],
             &values["nodePort"]["range"],
             &values["tunnelProtocol"],
-            &values["externalIPs"]["enabled"],
+            &values["externalIPs"]["cidrs"],
         ];
-        assert_eq!(json!(shown), json!([true, "eth0,eth1", "20000-21000", "geneve", true]));
+        assert_eq!(json!(shown), json!([true, "eth0,eth1", "20000-21000", "geneve", ["192.0.2.1/32"]]));
     }
 
     #[test]
