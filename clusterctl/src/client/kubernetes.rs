@@ -78,13 +78,19 @@ impl Connection {
 
 /// The error for a Kubernetes cluster without Landbridge.
 #[derive(Debug)]
-pub(crate) struct NotInstalled;
+pub(crate) struct NotInstalled {
+    /// The namespace of Cilium, if the cluster has that instead.
+    pub(crate) cilium: Option<String>,
+}
 
 impl std::error::Error for NotInstalled {}
 
 impl std::fmt::Display for NotInstalled {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Landbridge is not installed there: use `clusterctl install --wait`")
+        f.write_str(match self.cilium {
+            Some(_) => "it runs Cilium, which has no admin API: see docs/cilium.md for what works with it",
+            None => "Landbridge is not installed there: use `clusterctl install --wait`",
+        })
     }
 }
 

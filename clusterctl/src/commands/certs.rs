@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use clap::Args;
-use landbridge_api::admin::CertificateStatus;
+use landbridge_api::admin::{CertificateStatus, GetStatusResponse};
 use landbridge_output::{Listing, Tone, escaped};
 use serde_json::json;
 
@@ -67,7 +67,7 @@ pub(crate) fn listing(answers: &Answers, now: i64) -> anyhow::Result<Listing> {
                 escaped(&certificate.name),
                 date(certificate.expires),
                 time_left(now, certificate.expires),
-                renewal(&cluster.cluster, certificate, now),
+                renewal(cluster, certificate, now),
                 date(certificate.valid_from),
             ];
             let name = escaped(&format!("{}/{}", cluster.cluster, certificate.name));
@@ -77,13 +77,19 @@ pub(crate) fn listing(answers: &Answers, now: i64) -> anyhow::Result<Listing> {
     Ok(certificates)
 }
 
-fn renewal(cluster: &str, certificate: &CertificateStatus, now: i64) -> String {
+fn renewal(cluster: &GetStatusResponse, certificate: &CertificateStatus, now: i64) -> String {
     let CertificateStatus { name, valid_from, expires } = certificate;
     if name == "ca" {
-        return format!("clusterctl replace-ca {}", escaped(cluster));
+        return format!("clusterctl replace-ca {}", escaped(&cluster.cluster));
     }
     let is_overdue = expires.saturating_sub(now).saturating_mul(3) < expires.saturating_sub(*valid_from);
-    let renewal = if name.starts_with("user ") { "landbridge-apiserver certificate" } else { "automatic" };
+    let renewal = match name.split_once(' ') {
+        Some(("user", _)) => "landbridge-apiserver certificate",
+        Some(("peer", name)) if cluster.peers.iter().any(|peer| peer.is_cilium && peer.name == name) => {
+            "clusterctl connect"
+        }
+        _ => "automatic",
+    };
     if is_overdue { Tone::Bad.paint("overdue") } else { renewal.to_owned() }
 }
 
@@ -98,10 +104,11 @@ mod tests {
 
     #[test]
     fn a_certificate_in_its_last_third_is_overdue() {
+        let a = &GetStatusResponse { cluster: "a".to_owned(), ..GetStatusResponse::default() };
         let certificate = CertificateStatus { name: "server".to_owned(), valid_from: 0, expires: 300 };
-        assert_eq!(renewal("a", &certificate, 200), "automatic");
-        assert_eq!(renewal("a", &certificate, 201), Tone::Bad.paint("overdue"));
+        assert_eq!(renewal(a, &certificate, 200), "automatic");
+        assert_eq!(renewal(a, &certificate, 201), Tone::Bad.paint("overdue"));
         let ca = CertificateStatus { name: "ca".to_owned(), ..certificate };
-        assert_eq!(renewal("a", &ca, 299), "clusterctl replace-ca a");
+        assert_eq!(renewal(a, &ca, 299), "clusterctl replace-ca a");
     }
 }

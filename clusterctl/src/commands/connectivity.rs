@@ -138,6 +138,13 @@ impl Test {
         for error in &mesh.unreachable {
             eprintln!("{} not tested: {error:#}", Mark::Bad);
         }
+        for name in mesh.cilium_peers() {
+            eprintln!(
+                "{} not tested: the paths to cluster {}, which runs Cilium",
+                Mark::Warning,
+                escaped(name)
+            );
+        }
         if mesh.members.is_empty() {
             bail!("no cluster responds");
         }

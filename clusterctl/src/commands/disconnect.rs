@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use anyhow::Context as _;
 use clap::Args;
 use landbridge_api::admin::{DescribeClusterRequest, DrainRequest, RemovePeerRequest};
 use landbridge_output::{Mark, eprintln, escaped, print_line};
@@ -28,7 +29,7 @@ pub(crate) struct Disconnect {
     /// Second cluster
     #[arg(value_name = "PEER", add = clusters())]
     far: String,
-    /// Disconnect also if services lose their last healthy backends
+    /// Disconnect also if services lose their last healthy backends, or if Cilium cannot be changed
     #[arg(long)]
     force: bool,
     /// Only check whether services would lose their last healthy backends
@@ -70,6 +71,12 @@ impl Disconnect {
             if !is_safe && !self.force {
                 eprintln!("nothing has changed; start backends elsewhere, or use --force");
                 return Ok(ExitCode::from(REFUSED));
+            }
+            for (member, peer) in [(&near.0, &far.1), (&far.0, &near.1)] {
+                if let (Ok(Member::Cilium(cilium)), false) = (member, self.force) {
+                    let checked = cilium.check_removal(peer).await;
+                    checked.context("nothing has changed; --force removes the peer from one cluster only")?;
+                }
             }
             if self.dry_run {
                 let errors: Vec<_> = [near.0, far.0].into_iter().filter_map(Result::err).collect();

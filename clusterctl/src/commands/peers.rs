@@ -45,6 +45,7 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
     let lag = match peer.revision - peer.mirrored_revision {
         // Most writes to a store are not for its peers. A watch that works has all the others.
         _ if peer.state == "synced" => "up to date".to_owned(),
+        ..=0 if peer.state == "unreachable" => "unknown".to_owned(),
         ..=0 => "up to date".to_owned(),
         1 => "1 revision behind".to_owned(),
         behind => format!("{behind} revisions behind"),

@@ -234,6 +234,11 @@ impl Asking {
                 Err(error) => answers.unreachable.push(error),
             }
         }
+        // It has no admin API.
+        let peers = answers.clusters.iter().flat_map(|cluster| &cluster.peers);
+        answers
+            .unreachable
+            .retain(|cluster| !peers.clone().any(|peer| peer.is_cilium && peer.name == cluster.name));
         answers.traffic = traffic.finish(usize::MAX);
         Ok(answers)
     }

@@ -27,12 +27,13 @@ pub(crate) struct Args {
 
 type Step = fn(&TwoClusters) -> Result<()>;
 
-const STEPS: [(&str, Step); 7] = [
+const STEPS: [(&str, Step); 8] = [
     ("services and policies work in both directions", services_and_policies),
     ("commands say what they cannot know", commands),
     ("the clients of Cilium follow drains", drains),
     ("exports are imported in both directions", exports),
     ("our clients leave a dead cluster", dead_cluster),
+    ("status notices a store that has moved, and connect mends it", moved_store),
     ("our clients stay while its agents restart, and change to endpoint slices", upgrade),
     ("nothing remains after disconnect", disconnect),
 ];
@@ -59,6 +60,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 fn set_up(clusters: &TwoClusters) -> Result<()> {
     cilium_chart::install_beside_landbridge(clusters, &[])?;
+    clusters.clusterctl("connect a b --cilium-pod-cidr 10.99.0.0/16", 1, "outside of the pod CIDRs")?;
     clusters.clusterctl("connect a b", 1, "will not be encrypted")?;
     clusters.clusterctl("connect a b --encryption off", 0, "connected a and b").map(drop)
 }
@@ -91,7 +93,7 @@ fn services_and_policies(TwoClusters { a, b, .. }: &TwoClusters) -> Result<()> {
 }
 
 fn commands(clusters: &TwoClusters) -> Result<()> {
-    clusters.clusterctl("status a", 0, "cluster b runs Cilium")?;
+    clusters.clusterctl("status a b", 0, "cluster b runs Cilium")?;
     let client =
         kubectl(&clusters.a, "get pods --selector=app=client --output=jsonpath={.items[0].metadata.name}")?;
     clusters.clusterctl(&format!("why a/default/{client} a/default/web:80"), 5, "cluster b runs Cilium")?;
@@ -153,6 +155,25 @@ fn dead_cluster(clusters: &TwoClusters) -> Result<()> {
     expect_answers(a, web(a)?, "ab")
 }
 
+fn moved_store(clusters: &TwoClusters) -> Result<()> {
+    const PODS: &str =
+        "pods --namespace=landbridge-system --selector=app.kubernetes.io/name=landbridge-apiserver";
+    let TwoClusters { a, b, .. } = clusters;
+    let node = kubectl(a, &format!("get {PODS} --output=jsonpath={{.items[0].spec.nodeName}}"))?;
+    kubectl(a, &format!("cordon {node}"))?;
+    kubectl(a, &format!("delete {PODS}"))?;
+    kubectl(a, "rollout status deployment/landbridge-apiserver --namespace=landbridge-system")?;
+    kubectl(a, &format!("uncordon {node}"))?;
+    kubectl(a, "delete pods --selector=app=web")?;
+    try_wait_until("the problem", TIMEOUT, || {
+        clusters.clusterctl("status a", 3, "it knows our store only at")
+    })?;
+    try_wait_until("the agents to find the store", TIMEOUT, || clusters.clusterctl("status a", 3, " 2/2 "))?;
+    clusters.clusterctl("connect a b", 0, "connected a and b")?;
+    expect_answers(b, web(b)?, "ab")?;
+    clusters.clusterctl("status a", 0, "").map(drop)
+}
+
 fn upgrade(clusters: &TwoClusters) -> Result<()> {
     const SLICES: &str = "clustermesh-service-v2=only-endpointslice";
     let TwoClusters { a, b, .. } = clusters;
@@ -173,6 +194,7 @@ fn upgrade(clusters: &TwoClusters) -> Result<()> {
     let uses_cilium =
         by_time.chunks_exact(SETTLED).all(|some| some.iter().any(|request| request.cluster() == Some("b")));
     ensure!(requests.failed() == 0 && uses_cilium, "requests have failed, or have left cluster b");
+    clusters.clusterctl("connect a b", 1, "helm manages its connection")?;
     // New pods show that we read what it writes now.
     kubectl(b, "delete pods --selector=app=web")?;
     expect_answers(a, web(a)?, "ab")?;

@@ -35,7 +35,12 @@ pub(crate) struct ApiserverPod {
 
 impl ApiserverPod {
     pub(super) async fn find(client: Client) -> anyhow::Result<Self> {
-        let namespace = namespace_of(&client, BINDING).await?.ok_or(NotInstalled)?;
+        let Some(namespace) = namespace_of(&client, BINDING).await? else {
+            // A user may have the right to read only our binding.
+            return Err(
+                NotInstalled { cilium: namespace_of(&client, "cilium").await.unwrap_or_default() }.into()
+            );
+        };
         let running = ListParams::default()
             .labels("app.kubernetes.io/name=landbridge-apiserver")
             .fields("status.phase=Running");

@@ -2,7 +2,7 @@
 //!
 //! | step | objects |
 //! |---|---|
-//! | describe | `ConfigMap` cilium-config, Service clustermesh-apiserver, Nodes |
+//! | describe | `ConfigMap` cilium-config, Service clustermesh-apiserver, Nodes, `CiliumNodes` |
 //! | sign our certificate | Secret cilium-ca |
 //! | add or remove a peer | `ConfigMap` clustermesh-remote-users, Secrets cilium-kvstoremesh and cilium-clustermesh |
 
@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::OpenOptions;
 use std::io::Write as _;
+use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -21,7 +22,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Secret, Service};
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
 use kube::{Api, Client, Resource};
 use landbridge_api::admin::{AddPeerRequest, DescribeClusterResponse, GetStatusResponse};
 use landbridge_apiserver::pki::{KeyRequest, sign_with_foreign_ca};
@@ -33,7 +34,10 @@ use tokio::sync::Mutex;
 use self::installation::{Installation, STORE_CERTIFICATE};
 use self::peer_files::{AGENTS, Access, KVSTOREMESH, USERS, USERS_FILE};
 use crate::client::contexts::{self, ClusterContext};
-use crate::client::kubernetes::{self, NotInstalled, api_error, namespace_of};
+use crate::client::kubernetes::{self, NotInstalled, api_error};
+
+/// The name by which Kubernetes and Helm call the author of our changes.
+const FIELD_MANAGER: &str = "clusterctl-connect";
 
 /// The flags for a cluster that runs Cilium.
 #[derive(Args, Clone, Debug, Default)]
@@ -66,13 +70,13 @@ impl Cilium {
         options: &CiliumOptions,
         error: anyhow::Error,
     ) -> anyhow::Result<Self> {
-        let (contexts::Access::Kubernetes { kubeconfig, context }, true) =
-            (context.access, error.is::<NotInstalled>())
+        let namespace = error.downcast_ref::<NotInstalled>().and_then(|found| found.cilium.clone());
+        let (contexts::Access::Kubernetes { kubeconfig, context }, Some(namespace)) =
+            (context.access, namespace)
         else {
             return Err(error);
         };
         let client = kubernetes::client(*kubeconfig, &context).await?;
-        let Some(namespace) = namespace_of(&client, "cilium").await? else { return Err(error) };
         let installation = read(&client, &namespace)
             .await
             .with_context(|| format!("cannot read Cilium in cluster {context}"))?;
@@ -107,7 +111,8 @@ impl Cilium {
             vec![format!("ConfigMap {namespace}/{USERS} gets the user remote-{peer}, who can only read")];
         let secrets = self.installation.has_kvstoremesh.then_some(KVSTOREMESH).into_iter().chain([AGENTS]);
         changes.extend(secrets.map(|secret| format!("Secret {namespace}/{secret} gets the cluster {peer}")));
-        changes.push("an upgrade of its chart may undo that; --cilium-values avoids it".to_owned());
+        changes
+            .push("an upgrade of its chart then fails or undoes that; --cilium-values avoids it".to_owned());
         changes
     }
 
@@ -139,6 +144,11 @@ impl Cilium {
         };
         let access = Access::new(peer, &request.certificate, &key)?;
         let Some(path) = &self.options.cilium_values else {
+            if let Some(manager) =
+                self.installation.managers_of(&peer.name).find(|name| *name != FIELD_MANAGER)
+            {
+                bail!("{manager} manages its connection to {}: use --cilium-values", peer.name);
+            }
             return self.change(&peer.name, Some(&access), request.dry_run).await;
         };
         if !request.dry_run {
@@ -159,10 +169,20 @@ impl Cilium {
     /// Returns whether the cluster had the peer when the command began.
     pub(crate) async fn remove_peer(&self, peer: &str) -> anyhow::Result<bool> {
         let _lock = self.keys.lock().await;
-        if !self.writes_values() {
-            self.change(peer, None, false).await?;
+        match &self.options.cilium_values {
+            None => self.change(peer, None, false).await?,
+            Some(path) if path.exists() => landbridge_output::eprintln!(
+                "the values in {} no longer work: delete the file, and take them out of Cilium's chart",
+                path.display()
+            ),
+            Some(_) => {}
         }
         Ok(self.installation.peers().any(|known| known == peer))
+    }
+
+    /// Checks the permissions for [`Cilium::remove_peer`].
+    pub(crate) async fn check_removal(&self, peer: &str) -> anyhow::Result<()> {
+        self.change(peer, None, true).await
     }
 
     /// Adds a peer, or removes it without `access`.
@@ -185,7 +205,7 @@ impl Cilium {
     async fn patch<K: Namespaced>(&self, name: &str, patch: &Value, dry_run: bool) -> anyhow::Result<()> {
         let (api, params) = (
             Api::<K>::namespaced(self.client.clone(), &self.namespace),
-            PatchParams { dry_run, ..PatchParams::default() },
+            PatchParams { dry_run, field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() },
         );
         let patched = api.patch(name, &params, &Patch::Merge(patch)).await;
         patched.map(drop).map_err(api_error).with_context(|| format!("cannot change {} {name}", K::kind(&())))
@@ -227,10 +247,20 @@ async fn read(client: &Client, namespace: &str) -> anyhow::Result<Installation> 
         kubeadm: config_map("kube-system", "kubeadm-config").await.ok().flatten().unwrap_or_default(),
         ca: secret("cilium-ca").await?.unwrap_or_default(),
         store_certificate: secret(STORE_CERTIFICATE).await?.and_then(|mut files| files.remove("tls.crt")),
-        peer_files: secret(AGENTS).await?.map(|files| files.into_keys().collect()),
+        peer_files: get(client, namespace, AGENTS).await?,
         has_kvstoremesh: secret(KVSTOREMESH).await?.is_some(),
         has_users: config_map(namespace, USERS).await?.is_some(),
         service: get::<Service>(client, namespace, "clustermesh-apiserver").await?,
+        routers: routers(client).await?,
         nodes: Api::<Node>::all(client.clone()).list(&ListParams::default()).await.map_err(api_error)?.items,
     })
+}
+
+async fn routers(client: &Client) -> anyhow::Result<Vec<IpAddr>> {
+    let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("cilium.io", "v2", "CiliumNode"));
+    let nodes = Api::<DynamicObject>::all_with(client.clone(), &kind).list(&ListParams::default()).await;
+    let nodes = nodes.map_err(api_error).context("cannot list CiliumNodes")?;
+    let addresses = nodes.iter().filter_map(|node| node.data["spec"]["addresses"].as_array()).flatten();
+    let routers = addresses.filter(|address| address["type"] == "CiliumInternalIP");
+    Ok(routers.filter_map(|address| address["ip"].as_str()?.parse().ok()).collect())
 }

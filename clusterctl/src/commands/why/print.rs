@@ -77,9 +77,10 @@ fn title(answer: &Answer) -> String {
     let blocked = ways.iter().filter(|way| way.allowed == Some(false)).count();
     let (mark, text) = match answer.allowed {
         Some(true) => (Mark::Good, format!("{from} can connect to {to} ({protocol})")),
-        None => {
-            (Mark::Bad, format!("no obstacle between {from} and {to} ({protocol}), but a part is unknown"))
-        }
+        None => (
+            Mark::Warning,
+            format!("no obstacle between {from} and {to} ({protocol}), but a part is unknown"),
+        ),
         Some(false) if ways.len() > 1 && blocked < ways.len() => {
             let all = ways.len();
             (Mark::Bad, format!("{from} cannot connect to {blocked} of {all} backends of {to} ({protocol})"))

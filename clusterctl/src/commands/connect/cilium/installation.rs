@@ -7,13 +7,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::SystemTime;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use kube::ResourceExt as _;
 use landbridge_api::admin::{DescribeClusterResponse, GetStatusResponse, NodeStatus};
 use landbridge_apiserver::pki::{Certificate, CertificateError};
 use landbridge_kvstore_schema::{ClusterName, IpPrefix, TunnelProtocol};
 use serde_json::Value;
 
+use crate::commands::install::from_cilium::setting;
 use crate::commands::install::rollout::is_ready;
 
 /// The Secret with the certificate of its store.
@@ -45,13 +46,15 @@ pub(super) struct Installation {
     pub(super) ca: BTreeMap<String, String>,
     /// The certificate of its store, if the chart has put it into the usual Secret.
     pub(super) store_certificate: Option<String>,
-    /// The keys of cilium-clustermesh, if that exists.
-    pub(super) peer_files: Option<Vec<String>>,
+    /// The Secret cilium-clustermesh.
+    pub(super) peer_files: Option<Secret>,
     pub(super) has_kvstoremesh: bool,
     /// Whether each peer has a user of its own.
     pub(super) has_users: bool,
     pub(super) service: Option<Service>,
     pub(super) nodes: Vec<Node>,
+    /// The addresses that the nodes have among those of their pods.
+    pub(super) routers: Vec<IpAddr>,
 }
 
 impl Installation {
@@ -60,8 +63,17 @@ impl Installation {
     }
 
     pub(super) fn peers(&self) -> impl Iterator<Item = &str> {
+        let files = self.peer_files.iter().flat_map(|secret| &secret.data).flat_map(BTreeMap::keys);
         // The others are certificates.
-        self.peer_files.iter().flatten().map(String::as_str).filter(|name| ClusterName::new(name).is_ok())
+        files.map(String::as_str).filter(|name| ClusterName::new(name).is_ok())
+    }
+
+    /// Returns the programs that have written the file of a peer.
+    pub(super) fn managers_of(&self, peer: &str) -> impl Iterator<Item = &str> {
+        let (entries, field) = (self.peer_files.iter().flat_map(Secret::managed_fields), format!("f:{peer}"));
+        let owners = entries
+            .filter(move |entry| entry.fields_v1.iter().any(|fields| fields.0["f:data"][&field].is_object()));
+        owners.filter_map(|entry| entry.manager.as_deref())
     }
 
     /// Returns the certificate of the CA, and its key.
@@ -113,7 +125,18 @@ impl Installation {
         let service = self.service.as_ref().and_then(|service| service.spec.as_ref()?.type_.as_deref());
         let ca = self.usable_ca(now);
         let ca_problem = ca.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let is_outside = |router: &&IpAddr| {
+            let mut of_family =
+                pod_cidrs.iter().filter(|cidr| cidr.network().is_ipv4() == router.is_ipv4()).peekable();
+            of_family.peek().is_some() && !of_family.any(|cidr| cidr.contains(**router))
+        };
+        let outside = self.routers.iter().find(is_outside).map(|router| {
+            format!(
+                "it has pods near {router}, outside of the pod CIDRs: name all of them with --cilium-pod-cidr"
+            )
+        });
         let others = [
+            (outside.is_some(), outside.as_deref().unwrap_or_default()),
             (self.service.is_none(), "it publishes no records: set clustermesh.useAPIServer=true"),
             (
                 self.service.is_some() && store_endpoints.is_empty(),
@@ -172,7 +195,7 @@ impl Installation {
         );
         ensure!(
             mode == of_peer,
-            "it has routingMode={mode}, but the agents of cluster {} do not: use the same in both",
+            "it has routingMode={mode}, but no agent of cluster {} reports that: check that they run, and use the same in both",
             peer.name
         );
         Ok(())
@@ -192,7 +215,7 @@ impl Installation {
     }
 
     fn setting(&self, key: &str) -> Option<&str> {
-        self.config.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())
+        setting(&self.config, key)
     }
 
     fn number(&self, key: &str, default: u32) -> anyhow::Result<u32> {
@@ -313,7 +336,12 @@ mod tests {
                 .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
                 .collect(),
             ca: secret("ca", &certificate("root", None).pem()),
-            peer_files: Some(vec!["b".to_owned(), "b.etcd-client.key".to_owned()]),
+            peer_files: from_value(json!({
+                "metadata": {"managedFields": [{"manager": "helm", "fieldsV1": {"f:data": {"f:b": {}}}}]},
+                "data": {"b": "", "b.etcd-client.key": ""},
+            }))
+            .unwrap(),
+            routers: vec!["10.1.0.7".parse().unwrap(), "fd01::7".parse().unwrap()],
             has_users: true,
             service: from_value(
                 json!({"spec": {"type": "NodePort", "ports": [{"port": 2379, "nodePort": 32379}]}}),
@@ -326,13 +354,15 @@ mod tests {
 
     #[test]
     fn all_unsupported_settings_are_named_at_once() {
-        let mut found = installation(&[("enable-wireguard", "true"), ("ipam", "eni")]);
+        let mut found = installation(&[("enable-wireguard", "1"), ("ipam", "eni")]);
         found.has_users = false;
         let error = found.describe(&[], now()).unwrap_err().to_string();
         let advice: Vec<_> = error.lines().skip(1).filter_map(|line| line.rsplit(' ').next()).collect();
         let expected =
             ["encryption.enabled=false", "clustermesh.apiserver.tls.authMode=migration", "--cilium-pod-cidr"];
         assert_eq!(advice, expected);
+        let error = installation(&[]).describe(&["10.9.0.0/16".parse().unwrap()], now()).unwrap_err();
+        assert!(error.to_string().contains("pods near 10.1.0.7"), "{error}");
         let native = installation(&[("routing-mode", "native")]);
         let with_tunnels =
             DescribeClusterResponse { tunnel_port: 8472, ..DescribeClusterResponse::default() };
@@ -374,6 +404,7 @@ mod tests {
         );
         assert_eq!(shown(&found), ["10.7.0.0/16"]);
         assert_eq!(found.peers().collect::<Vec<_>>(), ["b"]);
+        assert_eq!(["b", "c"].map(|peer| found.managers_of(peer).next()), [Some("helm"), None]);
         assert_eq!(found.store_urls(), ["https://192.0.2.2:32379"]);
         let status =
             json!({"loadBalancer": {"ingress": [{"ip": "2001:db8::1"}, {"hostname": "mesh.example"}]}});

@@ -121,7 +121,12 @@ pub(super) fn with_user(text: &str, peer: &str, is_wanted: bool) -> anyhow::Resu
         found["users"].as_array().into_iter().flatten().filter(|found| found["name"] != user(peer)).cloned();
     let users: Vec<_> =
         others.chain(is_wanted.then(|| json!({"name": user(peer), "role": "remote"}))).collect();
-    Ok(serde_saphyr::to_string(&json!({"users": users}))?)
+    // As the chart writes it. Helm 4 refuses to upgrade a field that another program has given another value.
+    Ok(if users.is_empty() {
+        "users:\n".to_owned()
+    } else {
+        serde_saphyr::to_string(&json!({"users": users}))?
+    })
 }
 
 #[cfg(test)]
@@ -136,6 +141,9 @@ mod tests {
         let two = with_user(&with_user(&one, "b", true).unwrap(), "b", true).unwrap();
         assert_eq!((names(&one), names(&two)), (1, 2));
         assert_eq!(with_user(&two, "b", false).unwrap(), one);
+        // The texts of Cilium's chart.
+        assert_eq!(one, "users:\n- name: remote-a\n  role: remote\n");
+        assert_eq!(with_user(&one, "a", false).unwrap(), "users:\n");
     }
 
     #[test]
