@@ -136,8 +136,10 @@ impl Mesh {
         if cluster == self.local.cluster {
             return Ok(());
         }
-        self.recompute();
-        self.peer(&cluster).config = decoded.as_ref().ok().cloned().flatten();
+        if self.peer(&cluster).config.as_ref() != config {
+            self.peer(&cluster).config = config.cloned();
+            self.recompute();
+        }
         self.set_ids();
         self.update_synced_clusters();
         self.forget_if_empty(&cluster);

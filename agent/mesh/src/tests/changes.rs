@@ -272,6 +272,21 @@ fn usual_changes_do_not_compute_everything() {
 }
 
 #[test]
+fn nodes_that_arrive_with_many_pods_do_not_compute_everything() {
+    let (mut mesh, mut actual) = with_cart([]);
+    put(&mut mesh, &config("b")).unwrap();
+    for number in 3..7 {
+        let underlay = format!("172.30.2.{number}");
+        put(&mut mesh, &node("b", &format!("b{number}"), &underlay, &format!("10.2.{number}.0/24"))).unwrap();
+        for pod in 10..210 {
+            put(&mut mesh, &ip_record("b", &format!("10.2.{number}.{pod}"), &underlay, identity("b", 1)))
+                .unwrap();
+        }
+    }
+    assert_eq!(pass(&mut mesh, &mut actual), PassScope::Parts);
+}
+
+#[test]
 fn the_end_of_a_drain_is_a_change_of_health_checks() {
     let ramp = Ramp { start: 0, end: 60_000, from: Ramp::ALL, to: 0 };
     let drains = Drains { nodes: [(object("a1"), ramp)].into(), ..Drains::default() };

@@ -40,14 +40,16 @@ impl Mesh {
             if cidrs.len() > limit {
                 return None;
             }
-            let with_records = cidrs.iter().flat_map(|cidr| self.addresses_within(*cidr));
-            let with_records: Vec<IpAddr> = with_records.take(limit + 1).collect();
-            if with_records.len() > limit {
-                return None;
+            // Pods that arrive together with their node are in there already, and do not count.
+            let limit = limit + changes.addresses.len();
+            for address in cidrs.iter().flat_map(|cidr| self.addresses_within(*cidr)) {
+                changes.addresses.insert(address);
+                // Rules may name these pods by address.
+                changes.policies = true;
+                if changes.addresses.len() > limit {
+                    return None;
+                }
             }
-            // Rules may name these pods by address.
-            changes.policies |= !with_records.is_empty();
-            changes.addresses.extend(with_records);
             changes.moved.extend(cidrs);
         }
         if !changes.moved.is_empty() {
@@ -143,10 +145,11 @@ impl Mesh {
             cidrs.extend(node.underlay_addresses().map(IpPrefix::host));
         }
         // Pods may have addresses outside of the pod CIDRs of their node.
+        let covered = ranges_of(&cidrs);
         for (cluster, hosts) in hosts {
             let pods = self.records_of(cluster).into_iter().flat_map(Records::ips);
             let pods = pods.filter(|(_, owner)| owner.host.is_some_and(|host| hosts.contains(&host)));
-            cidrs.extend(pods.map(|(ip, _)| ip.covered()));
+            cidrs.extend(pods.map(|(ip, _)| ip.covered()).filter(|pod| !covered.contains(pod.network())));
         }
         // A service at the address of a changed node may get or lose reserved ports.
         let ranges = ranges_of(&cidrs);
