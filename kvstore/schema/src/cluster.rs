@@ -4,6 +4,7 @@ use std::fmt;
 use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use crate::cilium::identity::{IDENTITY_BITS, NumericIdentity};
 use crate::cilium::key::Keyspace;
@@ -13,8 +14,10 @@ use crate::excerpt::Excerpt;
 ///
 /// 1 to 32 lower case letters, digits and `-`, starting and ending with a letter or digit. `default` is
 /// reserved for a cluster outside of a mesh (Cilium `pkg/clustermesh/types/addressing.go`, `option.go`).
+///
+/// A clone shares the text.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClusterName(String);
+pub struct ClusterName(Arc<str>);
 
 impl ClusterName {
     pub const MAX_BYTES: usize = 32;
@@ -34,7 +37,7 @@ impl ClusterName {
         if name == "default" {
             return Err(InvalidClusterName::Default);
         }
-        Ok(Self(name.to_owned()))
+        Ok(Self(name.into()))
     }
 
     pub fn as_str(&self) -> &str {
