@@ -1,5 +1,6 @@
 //! `clusterctl status` of a large mesh, with simulated apiservers.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -86,13 +87,15 @@ fn the_status_of_250_clusters_is_fast_and_needs_little_memory() {
     let start = Instant::now();
     let mut process = command.spawn().unwrap();
     let lines = BufReader::new(process.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let mut lines: Vec<String> = lines.take_while(|line| !line.contains("no problems found")).collect();
+    let lines: Vec<String> = lines.take_while(|line| !line.contains("no problems found")).collect();
     let took = start.elapsed();
     let memory = fs::read_to_string(format!("/proc/{}/status", process.id())).unwrap();
     process.kill().unwrap();
     process.wait().unwrap();
-    lines.retain(|line| line.contains("249 clusters"));
-    assert_eq!(lines.len(), CLUSTERS);
+    // On a busy machine, an earlier output may have had only some of them.
+    let rows = lines.iter().filter(|line| line.contains("249 clusters"));
+    let names: BTreeSet<_> = rows.filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(names.len(), CLUSTERS);
     let peak = memory.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     let kilobytes: u64 = peak.trim().trim_end_matches(" kB").parse().unwrap();
     println!("status of {CLUSTERS} clusters with {NODES} nodes each: {took:?}, {kilobytes} kB");
