@@ -82,7 +82,7 @@ pub(super) fn all_nodes_move(cluster: &Kubernetes) {
             "--interval=100ms",
             "--timeout=5s",
         ]);
-        Load::new(cluster.control_plane().spawn(&format!("load-{number}"), command).unwrap())
+        Load::start(cluster.control_plane(), command).unwrap()
     });
 
     let mut values = json!({

@@ -109,7 +109,7 @@ pub(super) fn all_nodes_are_replaced(lab: &Lab, cluster: &mut Kubernetes) {
         "exec client -- chroot /node /opt/landbridge/landbridge-demo load {web} --interval 50ms --timeout 10s"
     );
     let command = cluster.kubectl_command(&command.split(' ').collect::<Vec<_>>()).unwrap();
-    let load = Load::new(cluster.control_plane().spawn("load", command).unwrap());
+    let load = Load::start(cluster.control_plane(), command).unwrap();
     let is_served = || {
         let now = SystemTime::now();
         load.wait_until("answers", TIMEOUT, |seen| seen.time_to_settle(now, Some("a"), 50)).unwrap();

@@ -3,7 +3,7 @@
 mod certificates;
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, etcd, met};
@@ -63,6 +63,7 @@ fn a_cluster_with_an_external_etcd_connects_fails_over_and_loses_members() {
     }
     traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
 
+    let start = SystemTime::now();
     let load =
         mesh.start_load(mesh.a.pod("client-a2").unwrap().host(), mesh.web_service("a").unwrap()[0]).unwrap();
     drop(etcd);
@@ -77,6 +78,7 @@ fn a_cluster_with_an_external_etcd_connects_fails_over_and_loses_members() {
     a_new_service_is_published(&mesh, "restored");
     both_clusters_answer_for_a_global_service(&mesh);
     let requests = load.requests().unwrap();
+    assert_eq!(requests.since(start).sent(), requests.sent(), "the load has requests of the one before");
     let failed: Vec<_> = requests.iter().filter(|request| request.answer().is_none()).collect();
     assert!(failed.is_empty(), "{requests}: {failed:?}\n{}", mesh.log_tails());
 }

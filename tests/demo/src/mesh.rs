@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -256,7 +257,7 @@ impl Mesh {
         let mut command = from.command(self.programs.clusterctl())?;
         let interval = humantime::format_duration(Duration::from_secs(1) / u32::from(rate.max(1)));
         command.args(["demo", "load", &target.to_string(), "--interval", &interval.to_string()]);
-        Ok(Load::new(from.spawn("load", command)?))
+        Load::start(from, command)
     }
 
     /// The last lines of every program's log.
@@ -280,9 +281,15 @@ pub struct Load {
 }
 
 impl Load {
-    /// `process` runs `clusterctl demo load`.
-    pub fn new(process: Process) -> Self {
-        Self { process }
+    /// Starts a command that runs `clusterctl demo load`.
+    ///
+    /// # Errors
+    /// If it cannot be started.
+    pub fn start(host: &Host, command: Command) -> anyhow::Result<Self> {
+        // The results are in the log, and programs of one name share their log.
+        static STARTED: AtomicU32 = AtomicU32::new(0);
+        let name = format!("load-{}-{}", std::process::id(), STARTED.fetch_add(1, Relaxed));
+        Ok(Self { process: host.spawn(&name, command)? })
     }
 
     /// All requests until now that have a result, and none that was sent after one without.

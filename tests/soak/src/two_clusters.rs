@@ -140,7 +140,7 @@ fn load_command(cluster: &Kubernetes, target: SocketAddr, flags: &str) -> Result
 /// Sends 50 requests a second from a client, until this is dropped.
 pub fn start_load(cluster: &Kubernetes, target: SocketAddr, timeout: &str) -> Result<Load> {
     let command = load_command(cluster, target, &format!("--interval 20ms --timeout {timeout}"))?;
-    Ok(Load::new(cluster.control_plane().spawn(&format!("load-{}", fastrand::u32(..)), command)?))
+    Load::start(cluster.control_plane(), command)
 }
 
 /// Waits until exactly these clusters answer all requests of a client, such as `ab`. With none, all have to fail.

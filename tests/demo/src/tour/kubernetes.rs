@@ -350,7 +350,7 @@ fn run_client(cluster: &Kubernetes, target: SocketAddr, count: u32) -> anyhow::R
 fn start_load(cluster: &Kubernetes, options: &[&str]) -> anyhow::Result<Load> {
     let target = service(cluster)?.to_string();
     let command = client_command(cluster, &[&[target.as_str()], options].concat())?;
-    Ok(Load::new(cluster.control_plane().spawn("load", command)?))
+    Load::start(cluster.control_plane(), command)
 }
 
 /// `clusterctl demo load` in a client pod.
