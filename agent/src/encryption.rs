@@ -234,12 +234,12 @@ impl Encryptor {
         self.is_clean = false;
         let is_audit = Instant::now() >= self.next_audit;
         let link = self.netlink.interface(WIREGUARD_INTERFACE).await?;
-        if self
-            .device
-            .take_if(|device| !link.is_some_and(|link| link.index == device.index() && link.up))
-            .is_some()
-        {
-            warn!(interface = WIREGUARD_INTERFACE, "interface is gone or down, setting it up again");
+        let link = link.filter(|link| link.up && link.mtu == self.opener.mtu());
+        if self.device.take_if(|device| link.is_none_or(|link| link.index != device.index())).is_some() {
+            warn!(
+                interface = WIREGUARD_INTERFACE,
+                "interface is gone, down or has another MTU, setting it up again"
+            );
         }
         if is_audit || self.device.is_none() {
             self.next_audit = Instant::now() + IDLE_INTERVAL * 2;

@@ -163,7 +163,13 @@ impl DeviceOpener {
             netlink.set_up(link.index, Some(self.settings.mtu)).await.with_context(port_advice)?;
         }
         netlink.add_unused_address(link.index, UNUSED_ADDRESS).await?;
+        // The kernel may have applied a smaller MTU of the interface to the node's own routes, and would fragment for ten minutes.
+        let _ = sysctl::forget_path_mtus();
         Ok(device)
+    }
+
+    pub(super) const fn mtu(&self) -> u32 {
+        self.settings.mtu
     }
 
     pub(super) fn set_kernel_parameters(&self) -> Result<(), sysctl::SysctlError> {

@@ -220,9 +220,9 @@ pub(super) struct Wire {
 
 impl Wire {
     /// Whether a packet has these bytes.
-    pub(super) fn has(self, bytes: [u8; 4]) -> bool {
+    pub(super) fn has<const N: usize>(self, bytes: [u8; N]) -> bool {
         assert!(self.capture.stop().unwrap().packets > 0);
-        frames(&self.file).unwrap().iter().any(|frame| frame.windows(4).any(|part| part == bytes))
+        frames(&self.file).unwrap().iter().any(|frame| frame.windows(N).any(|part| part == bytes))
     }
 
     /// Fails if a packet has the secret word, or a fragment of IPv4. Returns whether one has the public word.

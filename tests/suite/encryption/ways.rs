@@ -72,10 +72,18 @@ fn every_way_is_encrypted_whatever_happens_to_a_node() {
     let wire = scene.capture("wan", "b");
     scene.encrypt("");
     scene.assert_all_ways_work("connecting");
+    // Until the agent has noticed it, there may be fragments.
+    for node in ["a2", "b2"] {
+        scene.shell(node, "ip link set lb_wg mtu 1000");
+        let link = || scene.host(node).run("ip", ["link", "show", "lb_wg", "up"]).unwrap().stdout;
+        wait_until("the MTU to return", || String::from_utf8_lossy(&link()).contains(" mtu 14"));
+    }
+    scene.assert_all_ways_work("the device got another MTU");
+    assert!(!wire.has(*SECRET));
+    let wire = scene.capture("wan", "b");
     for (trouble, script) in [
         ("strict reverse path filters", "for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 1 >$f; done"),
         ("the device was set down", "ip link set lb_wg down"),
-        ("the device got another MTU", "ip link set lb_wg mtu 1000"),
         ("a network manager removed the rules", "ip rule flush; ip rule add pref 32766 lookup main"),
         (
             "the uplink lost its link",
