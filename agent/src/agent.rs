@@ -191,11 +191,11 @@ impl Agent {
         let usage = datapath.take_usage().context("the usage of the maps has a reader")?;
         let events = datapath.take_events().context("the events have a reader")?;
 
-        let proxy = (config.proxy_folder(), config.dns_denial);
+        let proxy = (config.proxy_folder(), config.proxy.clone());
         let proxy =
             ProxyKeeper::set_up(proxy, &netlink, &mut datapath, (network.pod_mtu, pods.has_ipv6())).await;
         let failed = |error: &_| {
-            warn!(error = format!("{error:#}"), "the node cannot have a proxy, which rules for DNS need");
+            warn!(error = format!("{error:#}"), "the node cannot have a proxy, which rules for layer 7 need");
         };
         let (proxy, handover) = proxy.inspect_err(failed).ok().unzip();
 

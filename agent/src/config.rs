@@ -16,7 +16,7 @@ use landbridge_kvstore_client::{ClientOptions, TlsFiles};
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, MaxClusters, NodePortRange, ObjectName, TunnelProtocol,
 };
-use landbridge_proxy::control::{DnsDenial, Folder};
+use landbridge_proxy::control::{DnsDenial, Folder, Options};
 
 use crate::cni::installation::CniDirs;
 use crate::encryption::WireGuardMode;
@@ -450,6 +450,25 @@ struct HubbleArgs {
         help_heading = "Hubble"
     )]
     hubble_buffer: u16,
+    /// Leave the queries of URLs out of flows
+    #[arg(
+        long = "hubble-redact-http-urlquery",
+        env = "LANDBRIDGE_AGENT_HUBBLE_REDACT_HTTP_URLQUERY",
+        value_name = "BOOL",
+        default_value_t = true,
+        action = clap::ArgAction::Set,
+        help_heading = "Hubble"
+    )]
+    redacts_queries: bool,
+    /// Headers of HTTP whose values flows show, separated by commas
+    #[arg(
+        long = "hubble-redact-http-headers-allow",
+        env = "LANDBRIDGE_AGENT_HUBBLE_REDACT_HTTP_HEADERS_ALLOW",
+        value_name = "NAMES",
+        value_delimiter = ',',
+        help_heading = "Hubble"
+    )]
+    shown_headers: Vec<String>,
     /// Largest number of flows per second and CPU. Further ones are missing in Hubble, its metrics and `monitor`
     #[arg(
         long,
@@ -580,7 +599,7 @@ pub struct Config {
     pub masquerade_ports: RangeInclusive<u16>,
     pub policy_audit_mode: bool,
     pub(crate) host_policies: HostPolicyArgs,
-    pub dns_denial: DnsDenial,
+    pub proxy: Options,
     pub(crate) encryption: EncryptionArgs,
     /// Limit of the events that each CPU reports.
     pub events_per_second: NonZeroU32,
@@ -706,7 +725,11 @@ impl TryFrom<Args> for Config {
             masquerade_ports: args.masquerade_ports,
             policy_audit_mode: args.policy_audit_mode,
             host_policies: args.host_policies,
-            dns_denial: args.dns_denial,
+            proxy: Options {
+                dns_denial: args.dns_denial,
+                shows_queries: !args.hubble.redacts_queries,
+                shown_headers: args.hubble.shown_headers.iter().map(|name| name.to_lowercase()).collect(),
+            },
             encryption: args.encryption,
             events_per_second: args.hubble.events_per_second,
             server: args.hubble.config(),

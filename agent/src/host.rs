@@ -2,7 +2,6 @@
 
 pub(crate) mod files;
 pub(crate) mod firewall;
-pub(crate) mod heap;
 pub(crate) mod local_ports;
 pub(crate) mod netlink;
 pub(crate) mod network_namespace;

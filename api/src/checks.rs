@@ -172,8 +172,8 @@ ones avoid it while there are other backends. A lossy path is used again after 2
 Look at the network between the nodes. If nearly all paths of one node are bad, look at its load and its interfaces."
 
     PROXY "M0313" Nodes "proxies run where pods need them"
-    "Pods of the node have rules for DNS, but landbridge-proxy does not run. Their queries are dropped, unless a rule allows all
-names. Either way they learn no addresses for toFQDNs. Open connections go on.
+    "Pods of the node have rules for DNS, HTTP, TLS or Kafka, but landbridge-proxy does not run. The packets that it would check
+are dropped, unless another rule allows their whole port. Pods learn no addresses for toFQDNs. All other traffic goes on.
 
 The agent tries to start the program beside its own every five seconds. Its log says why that fails."
 

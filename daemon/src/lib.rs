@@ -9,6 +9,7 @@
 
 mod connection;
 mod error_chain;
+pub mod heap;
 pub mod http;
 mod local_clients;
 mod log;

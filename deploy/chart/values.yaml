@@ -127,7 +127,7 @@ encryption:
   # Requests and limits of the container that runs WireGuard on nodes whose kernel has none
   userSpaceResources: {requests: {cpu: 10m, memory: 8Mi}}
 proxy:
-  # Run the proxy for DNS rules, and WireGuard in user space, in pods of its own. Otherwise each agent starts them when
+  # Run the proxy for DNS, HTTP, TLS and Kafka, and WireGuard in user space, in pods of its own. Otherwise each agent starts them when
   # needed, and they end with the agent's pod
   enabled: true
   # Requests and limits of each proxy
@@ -150,6 +150,13 @@ hubble:
   # Keep recent flows on each node, for `clusterctl observe`, `top` and `ui`, and the metrics `hubble_*`. `why`, `bpf` and drills work
   # without it. Cilium's own Hubble Relay works, too: it connects to the service `hubble-peer`.
   enabled: true
+  redact:
+    http:
+      # Leave the queries of URLs out of flows
+      urlQuery: true
+      headers:
+        # The headers whose values flows show, such as `[User-Agent, traceparent]`
+        allow: []
   relay:
     # Serve the flows of all nodes to `hubble` and other clients: TCP port 4245 of the apiservers, and the service `hubble-relay`.
     # Clients need certificates. Connected clusters use the port as well, if they may read flows.

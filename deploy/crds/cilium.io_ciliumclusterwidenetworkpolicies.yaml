@@ -168,8 +168,56 @@ spec:
                                   type: object
                                   x-kubernetes-preserve-unknown-fields: true
                                 type: array
+                              http:
+                                items:
+                                  properties:
+                                    headerMatches:
+                                      items:
+                                        properties:
+                                          mismatch:
+                                            type: string
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                        type: object
+                                        x-kubernetes-preserve-unknown-fields: true
+                                      type: array
+                                    headers:
+                                      items:
+                                        type: string
+                                      type: array
+                                    host:
+                                      type: string
+                                    method:
+                                      type: string
+                                    path:
+                                      type: string
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                type: array
+                              kafka:
+                                items:
+                                  properties:
+                                    apiKey:
+                                      type: string
+                                    apiVersion:
+                                      x-kubernetes-int-or-string: true
+                                    clientID:
+                                      type: string
+                                    role:
+                                      type: string
+                                    topic:
+                                      type: string
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                type: array
                             type: object
                             x-kubernetes-preserve-unknown-fields: true
+                          serverNames:
+                            items:
+                              type: string
+                            type: array
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                       type: array
@@ -366,8 +414,56 @@ spec:
                                   type: object
                                   x-kubernetes-preserve-unknown-fields: true
                                 type: array
+                              http:
+                                items:
+                                  properties:
+                                    headerMatches:
+                                      items:
+                                        properties:
+                                          mismatch:
+                                            type: string
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                        type: object
+                                        x-kubernetes-preserve-unknown-fields: true
+                                      type: array
+                                    headers:
+                                      items:
+                                        type: string
+                                      type: array
+                                    host:
+                                      type: string
+                                    method:
+                                      type: string
+                                    path:
+                                      type: string
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                type: array
+                              kafka:
+                                items:
+                                  properties:
+                                    apiKey:
+                                      type: string
+                                    apiVersion:
+                                      x-kubernetes-int-or-string: true
+                                    clientID:
+                                      type: string
+                                    role:
+                                      type: string
+                                    topic:
+                                      type: string
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                type: array
                             type: object
                             x-kubernetes-preserve-unknown-fields: true
+                          serverNames:
+                            items:
+                              type: string
+                            type: array
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                       type: array
@@ -584,8 +680,56 @@ spec:
                                   type: object
                                   x-kubernetes-preserve-unknown-fields: true
                                 type: array
+                              http:
+                                items:
+                                  properties:
+                                    headerMatches:
+                                      items:
+                                        properties:
+                                          mismatch:
+                                            type: string
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                        type: object
+                                        x-kubernetes-preserve-unknown-fields: true
+                                      type: array
+                                    headers:
+                                      items:
+                                        type: string
+                                      type: array
+                                    host:
+                                      type: string
+                                    method:
+                                      type: string
+                                    path:
+                                      type: string
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                type: array
+                              kafka:
+                                items:
+                                  properties:
+                                    apiKey:
+                                      type: string
+                                    apiVersion:
+                                      x-kubernetes-int-or-string: true
+                                    clientID:
+                                      type: string
+                                    role:
+                                      type: string
+                                    topic:
+                                      type: string
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                type: array
                             type: object
                             x-kubernetes-preserve-unknown-fields: true
+                          serverNames:
+                            items:
+                              type: string
+                            type: array
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                       type: array
@@ -730,8 +874,56 @@ spec:
                                   type: object
                                   x-kubernetes-preserve-unknown-fields: true
                                 type: array
+                              http:
+                                items:
+                                  properties:
+                                    headerMatches:
+                                      items:
+                                        properties:
+                                          mismatch:
+                                            type: string
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                        type: object
+                                        x-kubernetes-preserve-unknown-fields: true
+                                      type: array
+                                    headers:
+                                      items:
+                                        type: string
+                                      type: array
+                                    host:
+                                      type: string
+                                    method:
+                                      type: string
+                                    path:
+                                      type: string
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                type: array
+                              kafka:
+                                items:
+                                  properties:
+                                    apiKey:
+                                      type: string
+                                    apiVersion:
+                                      x-kubernetes-int-or-string: true
+                                    clientID:
+                                      type: string
+                                    role:
+                                      type: string
+                                    topic:
+                                      type: string
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                type: array
                             type: object
                             x-kubernetes-preserve-unknown-fields: true
+                          serverNames:
+                            items:
+                              type: string
+                            type: array
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                       type: array
@@ -913,8 +1105,56 @@ spec:
                                     type: object
                                     x-kubernetes-preserve-unknown-fields: true
                                   type: array
+                                http:
+                                  items:
+                                    properties:
+                                      headerMatches:
+                                        items:
+                                          properties:
+                                            mismatch:
+                                              type: string
+                                            name:
+                                              type: string
+                                            value:
+                                              type: string
+                                          type: object
+                                          x-kubernetes-preserve-unknown-fields: true
+                                        type: array
+                                      headers:
+                                        items:
+                                          type: string
+                                        type: array
+                                      host:
+                                        type: string
+                                      method:
+                                        type: string
+                                      path:
+                                        type: string
+                                    type: object
+                                    x-kubernetes-preserve-unknown-fields: true
+                                  type: array
+                                kafka:
+                                  items:
+                                    properties:
+                                      apiKey:
+                                        type: string
+                                      apiVersion:
+                                        x-kubernetes-int-or-string: true
+                                      clientID:
+                                        type: string
+                                      role:
+                                        type: string
+                                      topic:
+                                        type: string
+                                    type: object
+                                    x-kubernetes-preserve-unknown-fields: true
+                                  type: array
                               type: object
                               x-kubernetes-preserve-unknown-fields: true
+                            serverNames:
+                              items:
+                                type: string
+                              type: array
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
                         type: array
@@ -1111,8 +1351,56 @@ spec:
                                     type: object
                                     x-kubernetes-preserve-unknown-fields: true
                                   type: array
+                                http:
+                                  items:
+                                    properties:
+                                      headerMatches:
+                                        items:
+                                          properties:
+                                            mismatch:
+                                              type: string
+                                            name:
+                                              type: string
+                                            value:
+                                              type: string
+                                          type: object
+                                          x-kubernetes-preserve-unknown-fields: true
+                                        type: array
+                                      headers:
+                                        items:
+                                          type: string
+                                        type: array
+                                      host:
+                                        type: string
+                                      method:
+                                        type: string
+                                      path:
+                                        type: string
+                                    type: object
+                                    x-kubernetes-preserve-unknown-fields: true
+                                  type: array
+                                kafka:
+                                  items:
+                                    properties:
+                                      apiKey:
+                                        type: string
+                                      apiVersion:
+                                        x-kubernetes-int-or-string: true
+                                      clientID:
+                                        type: string
+                                      role:
+                                        type: string
+                                      topic:
+                                        type: string
+                                    type: object
+                                    x-kubernetes-preserve-unknown-fields: true
+                                  type: array
                               type: object
                               x-kubernetes-preserve-unknown-fields: true
+                            serverNames:
+                              items:
+                                type: string
+                              type: array
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
                         type: array
@@ -1329,8 +1617,56 @@ spec:
                                     type: object
                                     x-kubernetes-preserve-unknown-fields: true
                                   type: array
+                                http:
+                                  items:
+                                    properties:
+                                      headerMatches:
+                                        items:
+                                          properties:
+                                            mismatch:
+                                              type: string
+                                            name:
+                                              type: string
+                                            value:
+                                              type: string
+                                          type: object
+                                          x-kubernetes-preserve-unknown-fields: true
+                                        type: array
+                                      headers:
+                                        items:
+                                          type: string
+                                        type: array
+                                      host:
+                                        type: string
+                                      method:
+                                        type: string
+                                      path:
+                                        type: string
+                                    type: object
+                                    x-kubernetes-preserve-unknown-fields: true
+                                  type: array
+                                kafka:
+                                  items:
+                                    properties:
+                                      apiKey:
+                                        type: string
+                                      apiVersion:
+                                        x-kubernetes-int-or-string: true
+                                      clientID:
+                                        type: string
+                                      role:
+                                        type: string
+                                      topic:
+                                        type: string
+                                    type: object
+                                    x-kubernetes-preserve-unknown-fields: true
+                                  type: array
                               type: object
                               x-kubernetes-preserve-unknown-fields: true
+                            serverNames:
+                              items:
+                                type: string
+                              type: array
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
                         type: array
@@ -1475,8 +1811,56 @@ spec:
                                     type: object
                                     x-kubernetes-preserve-unknown-fields: true
                                   type: array
+                                http:
+                                  items:
+                                    properties:
+                                      headerMatches:
+                                        items:
+                                          properties:
+                                            mismatch:
+                                              type: string
+                                            name:
+                                              type: string
+                                            value:
+                                              type: string
+                                          type: object
+                                          x-kubernetes-preserve-unknown-fields: true
+                                        type: array
+                                      headers:
+                                        items:
+                                          type: string
+                                        type: array
+                                      host:
+                                        type: string
+                                      method:
+                                        type: string
+                                      path:
+                                        type: string
+                                    type: object
+                                    x-kubernetes-preserve-unknown-fields: true
+                                  type: array
+                                kafka:
+                                  items:
+                                    properties:
+                                      apiKey:
+                                        type: string
+                                      apiVersion:
+                                        x-kubernetes-int-or-string: true
+                                      clientID:
+                                        type: string
+                                      role:
+                                        type: string
+                                      topic:
+                                        type: string
+                                    type: object
+                                    x-kubernetes-preserve-unknown-fields: true
+                                  type: array
                               type: object
                               x-kubernetes-preserve-unknown-fields: true
+                            serverNames:
+                              items:
+                                type: string
+                              type: array
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
                         type: array

@@ -7,9 +7,10 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use landbridge_demo::Mesh;
+use landbridge_demo::layer7::start_successor;
 use landbridge_demo::names::{ADS, API, Servers, bucket, policy, query, resolve};
 use landbridge_lab::requirement::{Requirement, hubble, met};
-use landbridge_lab::{Host, LabName, Process, Programs, WAIT_TIMEOUT, wait_until};
+use landbridge_lab::{Host, LabName, WAIT_TIMEOUT, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::hubble::has_gaps;
@@ -85,18 +86,6 @@ impl Scene {
 
     fn signal(&self, program: &str, signal: Signal) {
         kill_process(Pid::from_raw(self.process(program).unwrap().cast_signed()).unwrap(), signal).unwrap();
-    }
-
-    /// Starts another proxy, like the one that runs.
-    fn start_successor(&self) -> Process {
-        let arguments =
-            fs::read_to_string(format!("/proc/{}/cmdline", self.process("landbridge-proxy").unwrap()))
-                .unwrap();
-        let node = self.mesh.lab.host("a1").unwrap();
-        let mut command =
-            node.command(Programs::beside_this().unwrap().folder().join("landbridge-proxy")).unwrap();
-        command.args(arguments.split_terminator('\0').skip(1));
-        node.spawn("successor", command).unwrap()
     }
 }
 
@@ -288,7 +277,7 @@ fn no_query_is_lost_while_agent_and_proxy_restart() {
         let restarts = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             scene.signal("landbridge-agent", Signal::KILL);
             let first = scene.process("landbridge-proxy").unwrap();
-            let successor = scene.start_successor();
+            let successor = start_successor(&scene.mesh.lab.host("a1").unwrap(), None, &[]).unwrap();
             wait_until("the first proxy to end", || {
                 !scene.mesh.lab.host("a1").unwrap().processes().contains(&first)
             });

@@ -80,6 +80,16 @@ fn rules_for_dns_work_on_6_1() {
 }
 
 #[test]
+fn rules_for_requests_work_on_6_1() {
+    assert_passes("6.1", "layer7::a_request_passes_both_proxies");
+}
+
+#[test]
+fn rules_for_requests_work_on_6_12() {
+    assert_passes("6.12", "layer7::a_request_passes_both_proxies");
+}
+
+#[test]
 fn host_policies_work_on_6_1() {
     assert_passes("6.1", "host_policies::a_host_policy_protects_a_node_and_cannot_cut_it_off");
 }

@@ -21,6 +21,7 @@ mod hubble;
 mod installation;
 mod ipv6_clusters;
 mod kernels;
+mod layer7;
 mod monitoring;
 mod outages;
 mod proxies;

@@ -18,6 +18,7 @@ mod gather;
 mod go_module;
 mod kubernetes;
 mod kubernetes_tests;
+mod layer7;
 mod linux;
 mod packages;
 mod plan;
@@ -218,6 +219,15 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
             println!("setup: building {}, which takes about {} minutes on 2 cores", of.name, of.minutes);
             let place = of.build(go, locked)?;
             println!("setup: built {} in {} ({:.0?})", of.name, place.display(), start.elapsed());
+        }
+        Step::InstallLayer7 => {
+            let place =
+                layer7::install(locked).context("cannot install Kafka, its clients, gRPC and Envoy")?;
+            println!(
+                "setup: installed Kafka, its clients, gRPC and Envoy in {} ({:.0?})",
+                place.display(),
+                start.elapsed()
+            );
         }
         Step::UnpackEtcd => {
             let place = etcd::unpack_own(locked).context("cannot unpack the distribution's etcd")?;

@@ -63,8 +63,8 @@ pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};
 pub use nodes::topology::MeshNode;
 pub use policy::{
-    DnsRules, NameSelector, NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch, PolicyName,
-    ProxiedPod, ProxyRules,
+    Allowed, HttpMatcher, NameSelector, NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch,
+    PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList,
 };
 pub use problem::{ApplyError, Problem};
 pub use services::drains::DrainedBackend;

@@ -35,6 +35,7 @@ mod peer_addresses;
 mod port_range;
 mod proxy_rules;
 mod receiver_rules;
+mod requests;
 mod resolution;
 mod rule_sets;
 mod selector;
@@ -63,7 +64,8 @@ pub use name::PolicyName;
 pub(crate) use named_ports::Subject;
 pub use nearest_rule::NearestRule;
 pub(crate) use nearest_rule::{is_of_namespace, port_text};
-pub use proxy_rules::{DnsRules, NameSelector, ProxiedPod, ProxyRules};
+pub use proxy_rules::{Allowed, NameSelector, ProxiedPod, ProxyRuleSet, ProxyRules, RuleList};
+pub use requests::{HttpMatcher, Request, RequestTarget};
 pub(crate) use subject::NAMESPACE_LABEL;
 
 use cidr_identities::CidrIdentities;
@@ -175,15 +177,27 @@ impl Policies {
     }
 
     /// Returns the rules for the proxy, for these entries of `ENDPOINTS`.
-    pub(crate) fn proxy_rules(&self, endpoints: &BTreeMap<Address, Endpoint>) -> ProxyRules {
-        let rule_sets = self.rule_sets.dns_rules();
-        let pods = endpoints.iter().filter(|(_, pod)| rule_sets.contains_key(&pod.egress.0)).map(
-            |(address, pod)| {
-                let is_audited = pod.flags & Endpoint::AUDIT != 0;
-                ((*address).into(), ProxiedPod { tag: pod.tag(), rule_set: pod.egress.0, is_audited })
-            },
-        );
-        ProxyRules { pods: pods.collect(), rule_sets }
+    pub(crate) fn proxy_rules(
+        &self,
+        endpoints: &BTreeMap<Address, Endpoint>,
+        identity_bits: u32,
+    ) -> ProxyRules {
+        let rule_sets = self.rule_sets.for_proxy();
+        let pods = endpoints.iter().map(|(address, pod)| {
+            let is_audited = pod.flags & Endpoint::AUDIT != 0;
+            (
+                (*address).into(),
+                ProxiedPod { tag: pod.tag(), ingress: pod.ingress.0, egress: pod.egress.0, is_audited },
+            )
+        });
+        let pods = pods
+            .filter(|(_, pod)| rule_sets.contains_key(&pod.ingress) || rule_sets.contains_key(&pod.egress));
+        ProxyRules { pods: pods.collect(), rule_sets, identity_bits }
+    }
+
+    /// Returns the part of a rule set for the proxy, if it has one.
+    pub(crate) fn for_proxy(&self, set: PolicySet) -> Option<ProxyRuleSet> {
+        self.rule_sets.find(set)?.for_proxy()
     }
 
     /// Returns whether the rules for DNS of a rule set allow a name (`None` without any), and the selectors that match it.
@@ -345,10 +359,6 @@ impl Policies {
         let used = merged.values().flat_map(ResolvedPolicy::rule_sets);
         self.cidr_identities = CidrIdentities::new(used.clone().flat_map(RuleSet::cidrs).collect());
         self.rule_sets.assign(used.cloned());
-        let has_too_many =
-            |subject| merged[subject].egress.as_ref().is_some_and(RuleSet::has_too_many_groups);
-        let pods = self.subjects.iter().filter(|(_, subject)| has_too_many(*subject));
-        self.peer_problems.extend(pods.map(|(pod, _)| Problem::TooManyDnsRules { pod: pod.clone() }));
 
         let number = |sets: &RuleSets, rules: &Option<RuleSet>| {
             rules.as_ref().map_or(PolicySet::NOT_ENFORCED, |rules| sets.get(rules))
@@ -487,7 +497,7 @@ impl Policies {
             let ports: BTreeSet<NamedPort> = ports.cloned().collect();
             let by_ports = self.resolved.entry(name.clone()).or_default();
             let rules = by_ports.entry(ports).or_insert_with_key(|ports| {
-                context.resolve(policy, ports, &self.receivers, &mut self.selectors).map(Arc::new)
+                context.resolve((name, policy), ports, &self.receivers, &mut self.selectors).map(Arc::new)
             });
             if let Some(rules) = rules {
                 resolved.push((name.clone(), Arc::clone(rules)));

@@ -155,10 +155,6 @@ pub enum Problem {
     #[error("policy {policy} cannot be read: all connections of the pods that it may select are blocked")]
     UnreadablePolicy { policy: NamespacedName },
     #[error(
-        "pod {pod} has more than 5 different lists of DNS names for one port: some servers get no query; use one list for all"
-    )]
-    TooManyDnsRules { pod: NamespacedName },
-    #[error(
         "policy {policy} does not fit into BPF map {} with {} entries: pods that it selects are blocked; simplify it, or \
          raise --map-size {}=… of the agent", map.name, map.size, map.name
     )]

@@ -7,6 +7,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_agent_mesh::ProxyRules;
@@ -36,7 +37,7 @@ pub struct Folder(pub PathBuf);
 pub enum Request {
     /// A [`Handover`]. The agent answers this one, too.
     Handover = b'H',
-    /// The [events](crate::dns::DnsEvents) since the last such request.
+    /// The [events](crate::Events) since the last such request.
     Events = b'E',
     /// All [addresses](crate::dns::LearnedAddress) that pods have learned.
     Names = b'N',
@@ -46,8 +47,22 @@ pub enum Request {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Settings {
-    pub rules: ProxyRules,
+    pub rules: Arc<ProxyRules>,
+    /// The maps enforce the same rules. Only then may the proxy leave a connection to them that has no rules here any more.
+    pub are_in_maps: bool,
+    #[serde(flatten)]
+    pub options: Options,
+}
+
+/// The flags of the agent that are about the proxy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Options {
     pub dns_denial: DnsDenial,
+    /// Whether flows have the queries of URLs.
+    pub shows_queries: bool,
+    /// The headers whose values flows have, in lower case.
+    pub shown_headers: Vec<String>,
 }
 
 /// The response code for a query that no rule allows.
@@ -69,7 +84,7 @@ pub struct Handover {
     pub namespace: OwnedFd,
     /// See [`ProxyMaps::fds`](landbridge_bpf_loader::ProxyMaps::fds).
     pub maps: [OwnedFd; 2],
-    /// Of [`listen`](crate::sockets::listen).
+    /// The sockets that receive packets: one for TCP, and those for UDP of each port.
     pub listeners: Vec<OwnedFd>,
 }
 
@@ -151,8 +166,8 @@ impl Handover {
     /// If the other side has left.
     pub fn send(&self, stream: impl AsFd) -> io::Result<()> {
         let fds = [&self.namespace].into_iter().chain(&self.maps).chain(&self.listeners);
-        // Whole ports, with four sockets each.
-        let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS - 2).collect();
+        // The socket for TCP, and whole ports.
+        let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS - 1).collect();
         let mut space = [MaybeUninit::uninit(); FDS_SPACE];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&fds));

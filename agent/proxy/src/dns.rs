@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! udp, tcp ─► DnsProxy ─┬─► message (pure)   questions, answers and denials
-//!                       ├─► rules (pure)     may the pod ask? which selectors match?
+//!                       ├─► rules (pure)     which selectors match?
 //!                       └─► names (pure)     what each pod has learned ─► NAMED_ADDRESSES
 //! ```
 //!
@@ -16,15 +16,17 @@ pub(crate) mod tcp;
 pub(crate) mod udp;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::BufReader;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use landbridge_bpf_loader::{MapError, ProxyMaps};
-use landbridge_bpf_maps::{NameEntry, NameKey};
+use landbridge_bpf_maps::{NameEntry, NameKey, identity};
+use landbridge_bpf_verdict::packet::protocol::UDP;
 use serde::{Deserialize, Serialize};
 use tracing::{debug, warn};
 
@@ -33,8 +35,9 @@ pub use names::LearnedAddress;
 
 use self::message::Failure;
 use self::names::{AddressMap, Names};
-use self::rules::Rules;
-use crate::control::{Folder, Settings};
+use self::rules::RuleSet;
+use crate::control::Folder;
+use crate::rules::{Rules, Verdict};
 use crate::sockets::Intercepted;
 
 /// The proxy always listens there.
@@ -65,20 +68,12 @@ pub struct DnsEvent {
     pub answer: Option<Answer>,
 }
 
-/// The reply to [`Request::Events`](crate::control::Request::Events).
+/// The queries and answers since the agent has last asked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsEvents {
     pub events: Vec<DnsEvent>,
     /// Number of those that found no room.
     pub lost: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Verdict {
-    Allowed,
-    Denied,
-    /// No rule allows the query, but the pod is in audit mode.
-    Audited,
 }
 
 /// What happens with a message.
@@ -99,7 +94,9 @@ pub(crate) struct DnsProxy {
 
 struct State {
     maps: ProxyMaps,
-    rules: Rules,
+    rules: Arc<Rules>,
+    /// By the ID of their rule set.
+    selectors: BTreeMap<u32, RuleSet>,
     /// The file that `rules` are from. It has no name once the agent has replaced it.
     rules_file: Option<File>,
     names: Names,
@@ -118,7 +115,8 @@ impl DnsProxy {
         let now = Instant::now();
         let state = State {
             maps,
-            rules: Rules::default(),
+            rules: Arc::default(),
+            selectors: BTreeMap::new(),
             rules_file: None,
             names: Names::restore(saved.unwrap_or_default()),
             next_cleanup: now + CLEANUP_INTERVAL,
@@ -144,7 +142,19 @@ impl DnsProxy {
         if Instant::now() >= state.next_cleanup {
             state.next_cleanup = Instant::now() + CLEANUP_INTERVAL;
             let entries = state.maps.addresses()?;
-            state.names.clean_up(&mut state.maps, entries, &state.rules.tags(), ProxyMaps::now());
+            let pods = state
+                .rules
+                .settings
+                .rules
+                .pods
+                .values()
+                .filter(|pod| state.selectors.contains_key(&pod.egress));
+            state.names.clean_up(
+                &mut state.maps,
+                entries,
+                &pods.map(|pod| pod.tag).collect(),
+                ProxyMaps::now(),
+            );
         }
         state.maps.keep_alive()
     }
@@ -158,9 +168,15 @@ impl DnsProxy {
         self.open.get() > 0
     }
 
-    /// The ports of DNS servers in the rules.
+    /// The UDP ports of DNS servers in the rules.
     pub(crate) fn ports(&self) -> BTreeSet<u16> {
-        self.state.borrow().rules.ports().chain([PORT]).collect()
+        let state = self.state.borrow();
+        let ports = state.rules.settings.rules.rule_sets.values().flat_map(|set| &set.ports);
+        ports
+            .filter(|(protocol, _)| *protocol == UDP)
+            .map(|(_, ports)| *ports.start())
+            .chain([PORT])
+            .collect()
     }
 
     pub(crate) fn take_events(&self) -> DnsEvents {
@@ -181,30 +197,55 @@ impl DnsProxy {
         }
     }
 
-    /// The ID of a pod's rule set.
-    fn rule_set(&self, pod: IpAddr) -> Option<u32> {
+    /// Returns the present rules.
+    pub(crate) fn rules(&self) -> Arc<Rules> {
         let mut state = self.state.borrow_mut();
         state.follow_rules(&self.folder);
-        state.rules.pod(pod).map(|(pod, _)| pod.rule_set)
+        Arc::clone(&state.rules)
+    }
+
+    /// Returns the numbers of the `toFQDNs` selectors that match a name of the server.
+    pub(crate) fn selectors(&self, packet: &Intercepted) -> Vec<u32> {
+        let state = self.state.borrow();
+        let pod = state
+            .rules
+            .egress_of(packet.client.ip())
+            .filter(|(_, set)| !packet.is_ingress && !set.selectors.is_empty());
+        let key =
+            pod.map(|(pod, _)| NameKey { address: packet.server.ip().into(), endpoint_tag: pod.tag.into() });
+        let is_outside = matches!(packet.peer, identity::WORLD | identity::FIRST_LOCAL);
+        let entry = key.filter(|_| is_outside).and_then(|key| state.maps.address(&key));
+        let entry = entry.filter(|entry| ProxyMaps::now() <= entry.expires_at);
+        entry.into_iter().flat_map(|entry| entry.selectors).filter(|selector| *selector != 0).collect()
     }
 
     fn check_query(&self, from: &Intercepted, query: &[u8]) -> Action<Question> {
         let Some(question) = Question::of_query(query) else { return Action::Ignore };
         let mut state = self.state.borrow_mut();
         state.follow_rules(&self.folder);
-        let verdict = state.rules.verdict(from, &question);
+        let access = state.rules.for_new(from, &[]);
+        let verdict = access.verdict(
+            question.is_lookup
+                && access.lists.iter().any(|list| list.query_pattern(&question.name).is_some()),
+        );
         state.record(from, verdict, &question, None);
         if verdict != Verdict::Denied {
             return Action::Forward(question);
         }
-        Failure::Denied(state.rules.denial()).reply_to(query).map_or(Action::Ignore, Action::Reply)
+        Failure::Denied(state.rules.settings.options.dns_denial)
+            .reply_to(query)
+            .map_or(Action::Ignore, Action::Reply)
     }
 
     /// Learns the addresses in the answer to a query that was forwarded.
     fn check_answer(&self, to: &Intercepted, question: &Question, message: &[u8]) -> Action<()> {
         let Some(answer) = Answer::of(message, question) else { return Action::Ignore };
         let state = &mut *self.state.borrow_mut();
-        let is_learned = state.rules.pod(to.client.ip()).is_none_or(|(pod, rules)| {
+        let pod = state
+            .rules
+            .egress_of(to.client.ip())
+            .and_then(|(pod, _)| Some((pod, state.selectors.get(&pod.egress)?)));
+        let is_learned = pod.is_none_or(|(pod, rules)| {
             let expires_at = ProxyMaps::now() + ProxyMaps::time(answer.ttl) + NameEntry::GRACE;
             state.names.learn(
                 &mut state.maps,
@@ -234,17 +275,21 @@ impl State {
             return;
         }
         let Ok(file) = File::open(folder.rules()) else { return };
-        match serde_json::from_reader::<_, Settings>(BufReader::new(&file)) {
-            Ok(settings) => {
-                for (tag, rules) in self.rules.replace(settings) {
-                    self.names.apply_rules(&mut self.maps, tag, &rules, ProxyMaps::now());
-                }
-            }
-            Err(error) => {
-                warn!(%error, "rules cannot be read and allow nothing: use the same version for agent and proxy");
-                self.rules = Rules::default();
+        let settings = serde_json::from_reader(BufReader::new(&file)).inspect_err(|error| {
+            warn!(%error, "rules cannot be read and allow nothing: use the same version for agent and proxy");
+        });
+        let rules = settings.map(|settings| self.rules.followed_by(settings)).unwrap_or_default();
+        let (old, new) = (&self.rules.settings.rules, &rules.settings.rules);
+        if old != new {
+            self.selectors =
+                new.rule_sets.iter().map(|(id, set)| (*id, RuleSet::new(set.selectors.clone()))).collect();
+        }
+        for (_, pod) in new.pods.iter().filter(|(address, pod)| old.pods.get(address) != Some(pod)) {
+            if let Some(selectors) = self.selectors.get(&pod.egress) {
+                self.names.apply_rules(&mut self.maps, pod.tag, selectors, ProxyMaps::now());
             }
         }
+        self.rules = Arc::new(rules);
         self.rules_file = Some(file);
     }
 

@@ -11,16 +11,21 @@
 //! - It needs the agent only for its first start, and for new rules.
 //! - It has a network namespace of its own, and keeps one capability: to send with the addresses of pods.
 //! - Agent and successor hold its listening sockets, too. So packets wait there while it restarts.
-//! - One thread does everything. Each protocol has a folder with a pure core, and a task for each listening socket.
+//! - The main thread reads the rules, answers DNS queries and accepts connections. It hands all others to worker threads.
+//! - Each protocol has a folder with a pure core.
 
 // Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
 
 mod process;
 
 pub mod dns;
+pub mod streams;
+
+mod rules;
 
 pub mod control;
 
 pub mod sockets;
 
-pub use process::{Args, run};
+pub use process::{Args, Events, run};
+pub use rules::Verdict;

@@ -3,20 +3,30 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::time::Duration;
 
+use landbridge_bpf_maps::{Direction, Proxy};
 use nix::libc;
-use nix::sys::socket::sockopt::{Ipv4PacketInfo, Ipv6RecvPacketInfo, RcvBufForce};
+use nix::sys::socket::sockopt::{IpBindAddressNoPort, Ipv4PacketInfo, Ipv6RecvPacketInfo, RcvBufForce};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
 };
 use nix::{getsockopt_impl, setsockopt_impl, sockopt_impl};
-use socket2::{Domain, Socket, Type};
+use serde::{Deserialize, Serialize};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::Interest;
-use tokio::net::UdpSocket;
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio::time::timeout;
 
 /// Room for the datagrams of several pods that send as many as they may, while the proxy restarts.
 const QUEUE_BYTES: usize = 8 << 20;
-const BACKLOG: i32 = 1024;
+const BACKLOG: i32 = 4096;
+/// Time between two keep-alive packets. A silent connection ends after six times as long.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+/// Enough for three SYNs.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The port of [`listen_for_connections`]. A BPF program gives it the connections to all others.
+pub const LISTENER_PORT: u16 = 1;
 
 sockopt_impl!(
     /// Each datagram comes with its mark. Since Linux 5.19.
@@ -27,11 +37,34 @@ sockopt_impl!(
     bool
 );
 
-/// Returns the sockets that receive what pods send to a port: UDP and TCP, with IPv6 if the kernel has it.
+/// Returns the socket that accepts all connections, with IPv6 if the kernel has it.
 ///
 /// # Errors
 /// If the port is in use, or the thread lacks `CAP_NET_RAW`.
-pub fn listen(port: u16) -> io::Result<Vec<OwnedFd>> {
+pub fn listen_for_connections() -> io::Result<OwnedFd> {
+    let (socket, any) = match Socket::new(Domain::IPV6, Type::STREAM.nonblocking(), None) {
+        Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => (
+            Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?,
+            IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        ),
+        socket => (
+            socket.and_then(|socket| socket.set_only_v6(false).map(|()| socket))?,
+            Ipv6Addr::UNSPECIFIED.into(),
+        ),
+    };
+    // It applies to both families.
+    socket.set_ip_transparent_v4(true)?;
+    tune(&socket)?;
+    socket.bind(&SocketAddr::new(any, LISTENER_PORT).into())?;
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}
+
+/// Returns the sockets that receive the datagrams of pods to a port, with IPv6 if the kernel has it.
+///
+/// # Errors
+/// If the port is in use, or the thread lacks `CAP_NET_RAW`.
+pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
     let mut sockets = Vec::new();
     for any in [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()] {
         let udp = match bind((any, port).into(), Type::DGRAM) {
@@ -48,11 +81,17 @@ pub fn listen(port: u16) -> io::Result<Vec<OwnedFd>> {
         if setsockopt(&udp, RcvBufForce, &QUEUE_BYTES).is_err() {
             udp.set_recv_buffer_size(QUEUE_BYTES)?;
         }
-        let tcp = bind((any, port).into(), Type::STREAM)?;
-        tcp.listen(BACKLOG)?;
-        sockets.extend([udp.into(), tcp.into()]);
+        sockets.push(udp.into());
     }
     Ok(sockets)
+}
+
+/// Returns the port that a socket is bound to.
+///
+/// # Errors
+/// If it is no socket of the internet protocols.
+pub fn port_of(socket: &OwnedFd) -> io::Result<u16> {
+    Ok(SockRef::from(socket).local_addr()?.as_socket().ok_or(io::ErrorKind::InvalidInput)?.port())
 }
 
 /// Returns a socket with an address that need not be one of this machine. It does not block.
@@ -64,23 +103,67 @@ pub(crate) fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
         socket.set_only_v6(true)?;
         socket.set_ip_transparent_v6(true)?;
     }
-    socket.set_reuse_address(kind == Type::STREAM && address.port() != 0)?;
+    // Connections to different servers can share a port.
+    setsockopt(&socket, IpBindAddressNoPort, &(kind == Type::STREAM))?;
     socket.bind(&address.into())?;
     Ok(socket)
 }
 
-/// What the proxy knows about a datagram or a connection of a pod.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Intercepted {
-    pub(crate) client: SocketAddr,
-    /// Where the pod has sent it. For a service, that is the backend.
-    pub(crate) server: SocketAddr,
-    pub(crate) is_tcp: bool,
-    /// The [verdicts](landbridge_bpf_maps::PolicyEntry::verdict) of the pod's rules for this server.
-    pub(crate) verdicts: u8,
+/// The proxy acknowledges the keep-alive packets of both sides, so it has to notice by itself that one is gone. Accepted sockets
+/// inherit this.
+fn tune(socket: &Socket) -> io::Result<()> {
+    socket.set_tcp_nodelay(true)?;
+    // Otherwise the kernel queues megabytes for a side that does not read.
+    socket.set_tcp_notsent_lowat(128 << 10)?;
+    socket.set_tcp_keepalive(
+        &TcpKeepalive::new().with_time(KEEPALIVE * 3).with_interval(KEEPALIVE).with_retries(3),
+    )
 }
 
-/// A UDP socket of [`listen`].
+/// What the proxy knows about a datagram or a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Intercepted {
+    pub client: SocketAddr,
+    /// For a service, that is the backend.
+    pub server: SocketAddr,
+    pub is_tcp: bool,
+    /// Whether the rules are those of the server.
+    pub is_ingress: bool,
+    /// The identity of the other side.
+    pub peer: u32,
+}
+
+impl Intercepted {
+    /// `None` if the programs have not set the mark.
+    fn new(ends: [SocketAddr; 2], is_tcp: bool, mark: u32) -> Option<Self> {
+        let [client, server] = ends.map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
+        let (direction, peer) = Proxy::read_mark(mark)?;
+        Some(Self { client, server, is_tcp, is_ingress: direction == Direction::Ingress, peer })
+    }
+
+    pub(crate) fn of_connection(stream: &TcpStream) -> Option<Self> {
+        Self::new(
+            [stream.peer_addr().ok()?, stream.local_addr().ok()?],
+            true,
+            SockRef::from(stream).mark().ok()?,
+        )
+    }
+
+    /// The address of the pod whose rules apply.
+    pub const fn pod(&self) -> IpAddr {
+        if self.is_ingress { self.server.ip() } else { self.client.ip() }
+    }
+
+    /// Connects to the server, with the address of the client.
+    pub(crate) async fn connect(&self) -> io::Result<TcpStream> {
+        let socket = bind((self.client.ip(), 0).into(), Type::STREAM)?;
+        socket.set_mark(if self.is_ingress { Proxy::INGRESS } else { Proxy::EGRESS })?;
+        tune(&socket)?;
+        timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(self.server)).await?
+    }
+}
+
+/// A UDP socket of [`listen_for_datagrams`].
 pub(crate) struct DatagramListener {
     socket: UdpSocket,
     port: u16,
@@ -102,7 +185,7 @@ impl DatagramListener {
                 Some(&mut control),
                 MsgFlags::empty(),
             )?;
-            let (mut server, mut verdicts) = (None, 0);
+            let (mut server, mut mark) = (None, 0);
             for part in message.cmsgs()? {
                 match part {
                     ControlMessageOwned::Ipv4PacketInfo(info) => {
@@ -110,10 +193,7 @@ impl DatagramListener {
                     }
                     ControlMessageOwned::Ipv6PacketInfo(info) => server = Some(info.ipi6_addr.s6_addr.into()),
                     ControlMessageOwned::Unknown(other) if other.cmsg_header.cmsg_type == libc::SO_MARK => {
-                        verdicts = other
-                            .data_bytes
-                            .first_chunk()
-                            .map_or(0, |mark| verdicts_of(u32::from_ne_bytes(*mark)));
+                        mark = other.data_bytes.first_chunk().map_or(0, |mark| u32::from_ne_bytes(*mark));
                     }
                     _ => {}
                 }
@@ -122,11 +202,10 @@ impl DatagramListener {
                 let v4 = address.as_sockaddr_in().map(|address| SocketAddr::from(*address));
                 v4.or_else(|| address.as_sockaddr_in6().map(|address| SocketAddr::from(*address)))
             });
-            let (client, server) = client.zip(server).ok_or(io::ErrorKind::InvalidData)?;
-            Ok((
-                message.bytes,
-                Intercepted { client, server: (server, self.port).into(), is_tcp: false, verdicts },
-            ))
+            let packet = client.zip(server).and_then(|(client, server)| {
+                Intercepted::new([client, (server, self.port).into()], false, mark)
+            });
+            Ok((message.bytes, packet.ok_or(io::ErrorKind::InvalidData)?))
         };
         self.socket.async_io(Interest::READABLE, receive).await
     }
@@ -159,9 +238,4 @@ impl DatagramListener {
         };
         Ok(())
     }
-}
-
-/// Returns [`Intercepted::verdicts`] for the mark of a packet. Other marks allow nothing.
-pub(crate) fn verdicts_of(mark: u32) -> u8 {
-    u8::try_from(mark).unwrap_or_default()
 }

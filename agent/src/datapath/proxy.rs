@@ -1,5 +1,6 @@
 //! Gives the node's [proxy](landbridge_proxy) its namespace and its rules, and starts one if none runs.
 
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -11,9 +12,9 @@ use landbridge_agent_mesh::ProxyRules;
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
 use landbridge_kvstore_schema::ProxyState;
-use landbridge_proxy::control::{DnsDenial, Folder, Handover, Request, Sender, Settings};
+use landbridge_proxy::control::{Folder, Handover, Options, Request, Sender, Settings};
 use landbridge_proxy::dns;
-use rustix::net::getsockname;
+use landbridge_proxy::sockets::{self, LISTENER_PORT};
 use tokio::net::UnixListener;
 use tokio::task::block_in_place;
 use tokio::time::Instant;
@@ -32,9 +33,11 @@ const START_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct ProxyKeeper {
     folder: Folder,
     maps: ProxyMaps,
-    denial: DnsDenial,
+    options: Options,
     /// The rules in the file. `None` until it is written.
     rules: Option<Arc<ProxyRules>>,
+    /// See [`Settings::are_in_maps`].
+    are_in_maps: bool,
     /// The proxies that this agent has started, and that have not ended.
     children: Vec<Child>,
     /// `None` before the first start.
@@ -57,7 +60,7 @@ impl ProxyKeeper {
     /// # Errors
     /// If the kernel refuses a step, or the folder is not writable.
     pub(crate) async fn set_up(
-        (folder, denial): (Folder, DnsDenial),
+        (folder, options): (Folder, Options),
         netlink: &Netlink,
         datapath: &mut Datapath,
         (mtu, has_ipv6): (u32, bool),
@@ -68,17 +71,18 @@ impl ProxyKeeper {
             .interface(PROXY_INTERFACE)
             .await?
             .is_some_and(|found| (found.index, found.mtu) == (known, mtu));
-        let running = block_in_place(|| Handover::request(&folder.proxy_socket())).ok().filter(|_| fits);
+        let has_port = |socket: &OwnedFd, port| sockets::port_of(socket).is_ok_and(|own| own == port);
+        // That of an earlier version has another namespace.
+        let is_usable = |running: &Handover| {
+            fits && running.listeners.iter().any(|socket| has_port(socket, LISTENER_PORT))
+        };
+        let running = block_in_place(|| Handover::request(&folder.proxy_socket())).ok().filter(is_usable);
         let own = Sender { version: env!("CARGO_PKG_VERSION").to_owned(), is_supervised: false };
         let is_outdated =
             running.as_ref().is_some_and(|running| !running.sender.is_supervised && running.sender != own);
         let (namespace, listeners) = if let Some(Handover { namespace, mut listeners, .. }) = running {
             // The proxy closes the others when no rule has their port.
-            listeners.retain(|socket| {
-                let address =
-                    getsockname(socket).ok().and_then(|address| std::net::SocketAddr::try_from(address).ok());
-                address.is_some_and(|address| address.port() == dns::PORT)
-            });
+            listeners.retain(|socket| has_port(socket, dns::PORT) || has_port(socket, LISTENER_PORT));
             (namespace, listeners)
         } else {
             maps.set_proxy(Proxy::default())?;
@@ -88,6 +92,11 @@ impl ProxyKeeper {
             block_in_place(|| datapath.detach_endpoint(PROXY_INTERFACE))?;
             block_in_place(|| proxy_namespace::create(mtu, has_ipv6))?
         };
+        let listener = listeners
+            .iter()
+            .find(|socket| has_port(socket, LISTENER_PORT))
+            .context("the proxy has no listener")?;
+        block_in_place(|| datapath.attach_listener(namespace.as_fd(), listener.as_fd()))?;
         sysctl::set_ipv6(PROXY_INTERFACE, false)?;
         block_in_place(|| datapath.attach_endpoint(PROXY_INTERFACE))?;
         let interface = netlink.existing(PROXY_INTERFACE).await?.index;
@@ -99,8 +108,17 @@ impl ProxyKeeper {
         let listener = landbridge_daemon::take_over_socket(&path)
             .with_context(|| format!("cannot listen at {}", path.display()))?;
         let (children, next_check) = (Vec::new(), Instant::now());
-        let keeper =
-            Self { folder, maps, denial, rules: None, children, last_start: None, next_check, is_outdated };
+        let keeper = Self {
+            folder,
+            maps,
+            options,
+            rules: None,
+            are_in_maps: false,
+            children,
+            last_start: None,
+            next_check,
+            is_outdated,
+        };
         Ok((keeper, HandoverServer { listener, handover }))
     }
 
@@ -110,16 +128,30 @@ impl ProxyKeeper {
             self.rules = Some(Arc::clone(rules));
             return true;
         }
-        let (path, settings) =
-            (self.folder.rules(), Settings { rules: ProxyRules::clone(rules), dns_denial: self.denial });
+        let is_written = self.write(rules, false);
+        if is_written {
+            (self.rules, self.next_check) = (Some(Arc::clone(rules)), Instant::now());
+            self.check();
+        }
+        is_written
+    }
+
+    /// Tells the proxy that the maps have the published rules. Returns false if that has to be repeated.
+    pub(crate) fn confirm(&mut self) -> bool {
+        self.are_in_maps || self.rules.clone().is_none_or(|rules| self.write(&rules, true))
+    }
+
+    fn write(&mut self, rules: &Arc<ProxyRules>, are_in_maps: bool) -> bool {
+        let (path, settings) = (
+            self.folder.rules(),
+            Settings { rules: Arc::clone(rules), are_in_maps, options: self.options.clone() },
+        );
         let written = serde_json::to_vec(&settings)
             .map_err(io::Error::from)
             .and_then(|text| files::replace(&path, &text, 0o600));
-        if let Err(error) = &written {
-            warn!(%error, path = %path.display(), "the proxy keeps its rules, retrying");
-        } else {
-            (self.rules, self.next_check) = (Some(Arc::clone(rules)), Instant::now());
-            self.check();
+        match &written {
+            Ok(()) => self.are_in_maps = are_in_maps,
+            Err(error) => warn!(%error, path = %path.display(), "the proxy keeps its rules, retrying"),
         }
         written.is_ok()
     }
@@ -143,7 +175,7 @@ impl ProxyKeeper {
             return;
         }
         if let Err(error) = self.start() {
-            warn!(error = format!("{error:#}"), "cannot start the proxy, which rules for DNS need");
+            warn!(error = format!("{error:#}"), "cannot start the proxy, which rules for layer 7 need");
         }
         (self.last_start, self.is_outdated) = (Some(now), false);
     }

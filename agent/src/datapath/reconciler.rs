@@ -33,6 +33,7 @@ use landbridge_agent_mesh::{
 };
 use landbridge_bpf_loader::{Datapath, DatapathError};
 use landbridge_daemon::chain;
+use landbridge_daemon::heap;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::{FeedEvent, Write};
 use landbridge_kvstore_schema::{FailoverReport, IpPrefix, Keyspace, NamespacedName, WireGuardKind};
@@ -50,7 +51,6 @@ use crate::datapath::proxy::{ProxyKeeper, proxy_state};
 use crate::datapath::view::{NodeState, Query, SyncStatus};
 use crate::datapath::writer::{DatapathWriter, NetworkChanged};
 use crate::health::{Health, TargetAddresses, Targets};
-use crate::host::heap;
 use crate::host::netlink::{Netlink, Notifications};
 use crate::host::node_network::{NodeNetwork, Uplinks};
 use crate::host::routes::{Route, RouteTable};
@@ -527,7 +527,8 @@ impl Reconciler {
         // A check lists the sockets of all pods, which is expensive.
         self.are_sockets_stale |= pass.writes.iter().any(|write| self.datapath.maps().can_make_stale(write));
         let has_rules = self.proxy.as_mut().is_none_or(|proxy| proxy.publish(self.mesh.proxy_rules()));
-        if !self.datapath.write_maps(&pass.writes) || !has_rules {
+        let is_written = self.datapath.write_maps(&pass.writes) && has_rules;
+        if !is_written || !self.proxy.as_mut().is_none_or(ProxyKeeper::confirm) {
             self.is_dirty = true;
             self.mesh.recompute();
         }

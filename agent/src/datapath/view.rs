@@ -181,6 +181,7 @@ pub(crate) enum Query {
     Arrive {
         packet: FirstPacket,
         arrival: Arrival,
+        request: Option<landbridge_agent_mesh::Request>,
         reply: Reply<Reception>,
     },
     MapEntries {
@@ -320,8 +321,9 @@ impl NodeView {
         &self,
         packet: FirstPacket,
         arrival: Arrival,
+        request: Option<landbridge_agent_mesh::Request>,
     ) -> Result<Reception, QueryError> {
-        self.send(|reply| Query::Arrive { packet, arrival, reply }).await
+        self.send(|reply| Query::Arrive { packet, arrival, request, reply }).await
     }
 
     /// Returns entries of a BPF map.
@@ -384,7 +386,9 @@ impl Query {
                 drop(reply.send(Ok(state.mesh.service_address(&service, port))));
             }
             Self::Depart { question, reply } => drop(reply.send(state.depart(&question))),
-            Self::Arrive { packet, arrival, reply } => drop(reply.send(state.arrive(&packet, arrival))),
+            Self::Arrive { packet, arrival, request, reply } => {
+                drop(reply.send(state.arrive(&packet, arrival, request.as_ref())));
+            }
             Self::MapEntries { query, reply } => drop(reply.send(state.map_entries(&query))),
             Self::Preview { records, connections, reply } => {
                 drop(reply.send(Ok(state.mesh.preview(&records, &connections))));

@@ -24,7 +24,9 @@ use landbridge_bpf_maps::{
     TracePoint, identity,
 };
 use landbridge_kvstore_schema::{Label, Labels, NumericIdentity};
-use landbridge_proxy::dns::{self, DnsEvent};
+use landbridge_proxy::dns::DnsEvent;
+use landbridge_proxy::sockets::Intercepted;
+use landbridge_proxy::streams::{Details, RequestCount, RequestEvent};
 use rustix::time::{ClockId, clock_gettime};
 
 pub(crate) use landbridge_bpf_verdict::packet::protocol::{ICMP, ICMP6, SCTP, TCP, UDP};
@@ -67,6 +69,16 @@ pub(crate) enum FlowDetails {
     Socket(Box<SocketDetails>),
     /// A query or an answer that the proxy has seen.
     Dns(Box<DnsEvent>),
+    /// Likewise a request or a response of another protocol.
+    Request(Box<RequestEvent>),
+}
+
+/// All requests that the proxy has seen in about a second. Under load, only some of them have flows.
+#[derive(Debug)]
+pub(crate) struct RequestCounts {
+    pub(crate) time: SystemTime,
+    /// Each with its client and its server.
+    pub(crate) counts: Vec<([FlowEndpoint; 2], RequestCount)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Hash)]
@@ -132,6 +144,16 @@ pub(crate) enum Verdict {
     Audit,
     /// A socket or a new connection got a backend.
     Translated,
+}
+
+impl From<landbridge_proxy::Verdict> for Verdict {
+    fn from(verdict: landbridge_proxy::Verdict) -> Self {
+        match verdict {
+            landbridge_proxy::Verdict::Allowed => Self::Forwarded,
+            landbridge_proxy::Verdict::Denied => Self::Dropped,
+            landbridge_proxy::Verdict::Audited => Self::Audit,
+        }
+    }
 }
 
 /// Returns Hubble's name of an observation point.
@@ -241,7 +263,7 @@ impl Flow {
         match &self.details {
             FlowDetails::Packet(packet) => Some(packet.kind),
             FlowDetails::Socket(_) => Some(EventKind::Socket),
-            FlowDetails::Dns(_) => None,
+            FlowDetails::Dns(_) | FlowDetails::Request(_) => None,
         }
     }
 
@@ -252,12 +274,8 @@ impl Flow {
             Some(FlowEndpoint::new(at.ip(), at.port(), identity.unwrap_or(identity::WORLD), names))
         });
         let (source, destination) = if event.answer.is_some() { (server, client) } else { (client, server) };
-        let verdict = match event.verdict {
-            dns::Verdict::Allowed => Verdict::Forwarded,
-            dns::Verdict::Denied => Verdict::Dropped,
-            dns::Verdict::Audited => Verdict::Audit,
-        };
-        let (time, protocol) = (event.time, if event.is_tcp { TCP } else { UDP });
+        let (time, verdict, protocol) =
+            (event.time, event.verdict.into(), if event.is_tcp { TCP } else { UDP });
         let details = FlowDetails::Dns(Box::new(event));
         Self {
             time,
@@ -269,6 +287,26 @@ impl Flow {
             protocol,
             details,
         }
+    }
+
+    /// As in Cilium, the response to a denied request counts as forwarded.
+    fn of_request(event: RequestEvent, names: &FlowNames) -> Self {
+        let [client, server] = FlowEndpoint::of_connection(&event.connection, names).map(Some);
+        let (source, destination, verdict) = if event.response.is_some() {
+            (server, client, Verdict::Forwarded)
+        } else {
+            (client, server, event.verdict.into())
+        };
+        let direction = if event.connection.is_ingress { Direction::Ingress } else { Direction::Egress };
+        let drop_reason = (event.details == Details::Overloaded).then_some(Reason::RATE_LIMITED);
+        let (time, details) = (event.time, FlowDetails::Request(Box::new(event)));
+        Self { time, verdict, direction, drop_reason, source, destination, protocol: TCP, details }
+    }
+
+    /// Returns why the programs have dropped it, or the proxy.
+    pub(crate) fn denial(&self) -> Option<Reason> {
+        self.drop_reason
+            .or((self.verdict == Verdict::Dropped && self.kind().is_none()).then_some(Reason::POLICY_DENIED))
     }
 
     pub(crate) const fn is_encrypted(&self) -> bool {
@@ -390,6 +428,21 @@ impl FlowEndpoint {
         let identity = if identity >= identity::FIRST_NAME { identity::WORLD } else { identity };
         let (name, labels) = (names.addresses.get(&address), names.labels.get(&identity));
         Self { address, port, identity, name: name.cloned(), labels: labels.cloned() }
+    }
+
+    /// Returns the client and the server of a connection through the proxy.
+    fn of_connection(connection: &Intercepted, names: &FlowNames) -> [Self; 2] {
+        [connection.client, connection.server].map(|at| {
+            let own = names.identities.get(&at.ip()).copied();
+            let peer =
+                if connection.peer >= identity::FIRST_LOCAL { identity::WORLD } else { connection.peer };
+            Self::new(
+                at.ip(),
+                at.port(),
+                if at.ip() == connection.pod() { own.unwrap_or_default() } else { peer },
+                names,
+            )
+        })
     }
 
     /// Names the address that a client has called after the service, if it is a `NodePort`.

@@ -24,7 +24,7 @@ use tracing::{info, warn};
 
 pub use command::MonitorArgs;
 
-use crate::flows::flow::{Flow, FlowResolver, is_audited};
+use crate::flows::flow::{Flow, FlowResolver, Verdict, is_audited};
 use crate::flows::recorder::FlowRecorder;
 use crate::flows::ring::{FLOW_BYTES, FlowRing};
 
@@ -164,13 +164,14 @@ impl Monitor {
             let is_last = events.len() < BATCH_LEN;
             let is_audited =
                 |event: &&DatapathEvent| matches!(event, DatapathEvent::Packet(event) if is_audited(event));
-            let audited = events.iter().filter(is_audited).count();
-            if audited > 0 {
-                self.audited.send_modify(|count| *count += u64::try_from(audited).unwrap_or_default());
-            }
+            let mut audited = events.iter().filter(is_audited).count();
             if self.needs_flows() {
                 // After the events, so that it has the answers that have led to them.
-                let (mut flows, lost) = self.resolver.flows_of_proxy().await;
+                let (mut flows, lost, counts) = self.resolver.flows_of_proxy().await;
+                if let Some((recorder, counts)) = self.recorder.as_mut().zip(counts) {
+                    recorder.record_requests(counts);
+                }
+                audited += flows.iter().filter(|flow| flow.verdict == Verdict::Audit).count();
                 let has_two_sources = !flows.is_empty();
                 lost_in_proxy += lost;
                 if !events.is_empty() {
@@ -182,6 +183,9 @@ impl Monitor {
                 if !flows.is_empty() {
                     self.publish(flows.into_iter().map(Arc::new).collect());
                 }
+            }
+            if audited > 0 {
+                self.audited.send_modify(|count| *count += u64::try_from(audited).unwrap_or_default());
             }
             if is_last {
                 break;

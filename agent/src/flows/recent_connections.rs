@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-use landbridge_agent_mesh::{AddressName, SeenConnection};
+use landbridge_agent_mesh::{AddressName, Request, SeenConnection};
 use landbridge_bpf_maps::EventKind;
+use landbridge_proxy::streams::Details;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
@@ -58,6 +59,7 @@ fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEnd
         FlowDetails::Dns(event) if event.answer.is_none() => {
             (source, destination, None, Some(event.question.name.clone()))
         }
+        FlowDetails::Request(event) if event.response.is_none() => (source, destination, None, None),
         FlowDetails::Packet(packet) => match (packet.kind, packet.is_reply) {
             (EventKind::PolicyVerdict, _) | (EventKind::Trace, Some(false)) => {
                 (source, destination, packet.icmp_type, None)
@@ -66,7 +68,7 @@ fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEnd
             (EventKind::Trace, Some(true)) if packet.icmp_type.is_none() => (destination, source, None, None),
             _ => return None,
         },
-        FlowDetails::Dns(_) | FlowDetails::Socket(_) => return None,
+        FlowDetails::Dns(_) | FlowDetails::Request(_) | FlowDetails::Socket(_) => return None,
     };
     let server_name = match server.name.as_deref() {
         Some(AddressName::Service(_)) => return None,
@@ -80,7 +82,22 @@ fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEnd
         port: port.unwrap_or(server.port),
         server_name,
         query,
+        request: request_of(flow),
         was_denied: flow.verdict != Verdict::Forwarded,
     };
     Some((seen, client, server))
+}
+
+fn request_of(flow: &Flow) -> Option<Request> {
+    let FlowDetails::Request(event) = &flow.details else { return None };
+    match &event.details {
+        Details::Http(http) => Some(Request::Http {
+            method: http.method.clone(),
+            host: Some(http.host.clone()),
+            target: http.target.clone(),
+        }),
+        Details::Kafka(kafka) => Some(Request::Kafka { api: kafka.api, topic: kafka.topic.clone() }),
+        Details::Tls { server_name } => server_name.clone().map(|server_name| Request::Tls { server_name }),
+        Details::Unknown { .. } | Details::Overloaded => None,
+    }
 }

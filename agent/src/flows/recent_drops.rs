@@ -34,16 +34,17 @@ pub(crate) async fn recent_drops(
             if flow.time < since {
                 break 'search;
             }
-            if is_drop_of(flow, packet) {
+            // A request that the proxy denies has no reason, and says nothing about its connection.
+            if let Some(reason) = flow.drop_reason.filter(|_| is_drop_of(flow, packet)) {
                 packets += 1;
-                last.get_or_insert((flow.time, flow.drop_reason));
+                last.get_or_insert((flow.time, reason));
             }
         }
         yield_now().await;
     }
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let (last, reason) = last?;
-    let reason = reason.map_or("", Reason::name).to_owned();
+    let reason = Reason::name(reason).to_owned();
     let last_millis_ago = millis(now.duration_since(last).unwrap_or_default());
     Some(RecentDrops { packets, last_millis_ago, period_millis: millis(PERIOD), reason })
 }

@@ -2,6 +2,8 @@
 //!
 //! Names and labels are those of Cilium (`pkg/hubble/metrics`), so that existing dashboards work.
 
+mod requests;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -14,12 +16,13 @@ use landbridge_daemon::metrics::metrics::family::Family;
 use landbridge_proxy::dns::{DnsEvent, Question};
 use tokio::sync::watch;
 
+use self::requests::RequestMetrics;
 use super::hubble::message::{
-    dns, icmp_name, icmp6_name, ip_version, is_reply, packet, protocol_name, response_code_name, tcp_flags,
-    verdict,
+    dns, icmp_name, icmp6_name, ip_version, is_reply, layer7_name, packet, protocol_name, response_code_name,
+    tcp_flags, verdict,
 };
 use super::ring::FlowRing;
-use crate::flows::flow::{Flow, ICMP, ICMP6, TCP, trace_point_name};
+use crate::flows::flow::{Flow, ICMP, ICMP6, RequestCounts, TCP, trace_point_name};
 
 /// Ports with a time series of their own. Packets to others are counted for the port `other`, because a port scan could
 /// create tens of thousands.
@@ -39,6 +42,7 @@ type Labels<const N: usize> = [(&'static str, String); N];
 pub(crate) struct FlowRecorder {
     ring: watch::Sender<FlowRing>,
     counters: Counters,
+    requests: RequestMetrics,
     ports: BTreeSet<(u8, u16)>,
 }
 
@@ -63,7 +67,7 @@ impl FlowRecorder {
         let mut ring = FlowRing::new(buffer_bytes);
         ring.missed = counters.lost.get_or_create(&[("source", "hubble_ring_buffer".to_owned())]).clone();
         let (ring, flows) = watch::channel(ring);
-        (Self { ring, counters, ports: BTreeSet::new() }, flows)
+        (Self { ring, counters, requests: RequestMetrics::new(registry), ports: BTreeSet::new() }, flows)
     }
 
     pub(crate) fn record(&mut self, flows: Vec<Arc<Flow>>) {
@@ -71,6 +75,11 @@ impl FlowRecorder {
             self.count(flow);
         }
         self.ring.send_modify(|ring| flows.into_iter().for_each(|flow| ring.push(flow)));
+    }
+
+    pub(crate) fn record_requests(&mut self, counts: RequestCounts) {
+        self.requests.count(&counts);
+        self.ring.send_modify(|ring| ring.push_requests(counts));
     }
 
     /// Records events that the datapath reported faster than the monitor could read them.
@@ -81,7 +90,7 @@ impl FlowRecorder {
 
     fn count(&mut self, flow: &Flow) {
         let Counters { flows, drops, tcp_flags: flags, ports, icmp, .. } = &self.counters;
-        let protocol = || if dns(flow).is_some() { "DNS" } else { protocol_name(flow.protocol) }.to_owned();
+        let protocol = || layer7_name(flow).unwrap_or_else(|| protocol_name(flow.protocol)).to_owned();
         if let Some(event) = dns(flow) {
             self.counters.count_dns(event);
         }
@@ -151,9 +160,7 @@ impl Counters {
                 response_code_name(answer.code),
                 answer.addresses.len().min(MAX_ADDRESSES),
             ),
-            None if *verdict == landbridge_proxy::dns::Verdict::Denied => {
-                (&self.dns_queries, "Policy denied", 0)
-            }
+            None if *verdict == landbridge_proxy::Verdict::Denied => (&self.dns_queries, "Policy denied", 0),
             None => (&self.dns_queries, "", 0),
         };
         family
@@ -199,7 +206,7 @@ fn lost_source() -> Labels<1> {
 
 /// Returns the type and the subtype in Hubble's metrics.
 fn type_name(flow: &Flow) -> (&'static str, &'static str) {
-    let Some(kind) = flow.kind() else { return ("L7", "DNS") };
+    let Some(kind) = flow.kind() else { return ("L7", layer7_name(flow).unwrap_or_default()) };
     match kind {
         EventKind::Drop => ("Drop", ""),
         EventKind::Trace => {

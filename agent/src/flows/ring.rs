@@ -15,8 +15,9 @@ use std::time::{Duration, SystemTime};
 use landbridge_agent_mesh::AddressName;
 use landbridge_daemon::metrics::metrics::counter::Counter;
 use landbridge_kvstore_schema::{ClusterName, ObjectName};
+use landbridge_proxy::streams::Details;
 
-use crate::flows::flow::{Flow, FlowDetails, SocketDetails};
+use crate::flows::flow::{Flow, FlowDetails, RequestCounts, SocketDetails};
 
 /// Memory of a flow besides [`Flow`]: its counters, its entry in the ring, and the allocator's header.
 const OVERHEAD: usize = 40;
@@ -37,6 +38,8 @@ pub(crate) const CHUNK_LEN: usize = 256;
 pub(crate) enum Entry {
     Flow(Arc<Flow>),
     Lost(Arc<LostEvents>),
+    /// Only for the traffic between workloads.
+    Requests(Arc<RequestCounts>),
 }
 
 /// Events that the datapath reported faster than the agent could read them.
@@ -106,6 +109,10 @@ impl FlowRing {
 
     pub(crate) fn push_lost(&mut self, count: u64, time: SystemTime) {
         self.append(Entry::Lost(Arc::new(LostEvents { time, count })));
+    }
+
+    pub(crate) fn push_requests(&mut self, counts: RequestCounts) {
+        self.append(Entry::Requests(Arc::new(counts)));
     }
 
     /// Removes all entries. Positions continue.
@@ -217,6 +224,7 @@ impl Entry {
         match self {
             Self::Flow(flow) => flow.time,
             Self::Lost(lost) => lost.time,
+            Self::Requests(counts) => counts.time,
         }
     }
 }
@@ -248,7 +256,30 @@ fn size(entry: &Entry) -> usize {
                     + event.question.name.len()
                     + records.sum::<usize>()
             }
+            FlowDetails::Request(event) => {
+                let texts = if let Details::Http(http) = &event.details {
+                    let headers = http.headers.iter().map(|(name, value)| {
+                        2 * OVERHEAD + name.len() + value.as_ref().map_or(0, String::len)
+                    });
+                    http.method.len() + http.host.len() + http.target.len() + headers.sum::<usize>()
+                } else {
+                    0
+                };
+                FLOW_BYTES
+                    + size_of_val(&**event)
+                    + 6 * OVERHEAD
+                    + texts
+                    + event.rule.as_ref().map_or(0, String::len)
+            }
         },
+        Entry::Requests(all) => {
+            FLOW_BYTES
+                + all
+                    .counts
+                    .iter()
+                    .map(|one| size_of_val(one) + OVERHEAD + size_of_val(&one.1.durations[..]))
+                    .sum::<usize>()
+        }
         Entry::Lost(_) => FLOW_BYTES,
     }
 }
@@ -278,7 +309,7 @@ mod tests {
         let seconds = |chunk: &Chunk| {
             let entries = chunk.entries.iter().map(|entry| match entry {
                 Entry::Flow(flow) => flow.time.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs(),
-                Entry::Lost(_) => 0,
+                Entry::Lost(_) | Entry::Requests(_) => 0,
             });
             entries.collect::<Vec<_>>()
         };

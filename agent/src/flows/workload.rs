@@ -40,6 +40,11 @@ pub(crate) fn is_outside(endpoint: &FlowEndpoint) -> bool {
 
 /// Returns the workload with this address; `cluster` is that of this node.
 pub(crate) fn workload(endpoint: &FlowEndpoint, cluster: &ClusterName) -> Workload {
+    workload_in(endpoint, cluster.as_str())
+}
+
+/// Likewise. `cluster` is used only for services.
+pub(crate) fn workload_in(endpoint: &FlowEndpoint, cluster: &str) -> Workload {
     let workload = |cluster: &str, namespace: &str, name: &str, kind: Kind| Workload {
         cluster: cluster.to_owned(),
         namespace: namespace.to_owned(),
@@ -56,7 +61,7 @@ pub(crate) fn workload(endpoint: &FlowEndpoint, cluster: &ClusterName) -> Worklo
         Some(AddressName::Host(name)) => world(name),
         Some(AddressName::Node(node)) => workload(node.cluster.as_str(), "", node.node.as_str(), Kind::Node),
         Some(AddressName::Service(service)) => {
-            workload(cluster.as_str(), service.namespace.as_str(), service.name.as_str(), Kind::Service)
+            workload(cluster, service.namespace.as_str(), service.name.as_str(), Kind::Service)
         }
         Some(AddressName::Pod { cluster, pod: Some(pod) }) => {
             workload(cluster.as_str(), pod.namespace.as_str(), Owner::of(pod, endpoint).name, Kind::Pod)

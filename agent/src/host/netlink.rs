@@ -16,7 +16,7 @@ use rtnetlink::packet_route::link::{
     InfoData, InfoGeneve, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use rtnetlink::packet_route::route::{RouteMessage, RouteScope, RouteType};
-use rtnetlink::packet_route::rule::RuleAction;
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{
     AddressMessageBuilder, Error as KernelError, Handle, LinkGeneve, LinkMessageBuilder, LinkUnspec,
     LinkVeth, LinkVxlan, RouteMessageBuilder, new_connection,
@@ -359,6 +359,19 @@ impl Netlink {
             IpAddr::V6(address) => rule.v6().source_prefix(address, 128).execute().await,
         };
         outcome.map_err(failed(format!("add the rule for packets from {address}")))
+    }
+
+    /// Lets packets of a family use another routing table if their mark has these bits. Rules that are added later come first.
+    pub(crate) async fn add_rule_for_mark(
+        &self,
+        bits: u32,
+        is_ipv4: bool,
+        table: u32,
+    ) -> Result<(), NetlinkError> {
+        let mut rule = self.handle.rule().add().fw_mark(bits).table_id(table).action(RuleAction::ToTable);
+        rule.message_mut().attributes.push(RuleAttribute::FwMask(bits));
+        let outcome = if is_ipv4 { rule.v4().execute().await } else { rule.v6().execute().await };
+        outcome.map_err(failed(format!("add the rule for the mark {bits:#x}")))
     }
 
     /// Delivers all packets of a family that arrive at an interface to local sockets, by a routing table for that.

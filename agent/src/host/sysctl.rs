@@ -93,11 +93,18 @@ pub(crate) fn answer_for_proxy_neighbours(interface: &str) -> Result<(), SysctlE
 }
 
 /// Sets up the network namespace of the proxy, which sends from `first_port` and higher ones.
-pub(crate) fn prepare_for_proxy(first_port: u16) -> Result<(), SysctlError> {
+pub(crate) fn prepare_for_proxy(first_port: u16, has_ipv6: bool) -> Result<(), SysctlError> {
     write(&setting("ip_unprivileged_port_start"), "0")?;
     write(&setting("ip_local_port_range"), &format!("{first_port} {}", u16::MAX))?;
     // A connection gets the mark of its SYN.
     write(&setting("tcp_fwmark_accept"), "1")?;
+    // A reset gets the mark of its cause, which selects the route.
+    write(&setting("fwmark_reflect"), "1")?;
+    if has_ipv6 {
+        write(Path::new("/proc/sys/net/ipv6/fwmark_reflect"), "1")?;
+    }
+    // A client has only a few thousand ports here for each server.
+    write(&setting("tcp_max_tw_buckets"), "0")?;
     // New namespaces inherit it. The check would fail on an interface without addresses.
     ["all", landbridge_proxy::control::INTERFACE]
         .into_iter()

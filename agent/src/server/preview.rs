@@ -62,14 +62,17 @@ impl NodePolicies for PreviewService {
                 ends,
                 seen[at].protocol,
                 seen[at].port,
-                seen[at].query.clone(),
+                (seen[at].query.clone(), seen[at].request.as_ref().map(ToString::to_string)),
                 policies,
             );
             changes.entry(key).or_default().extend(connections);
         }
         let changes = changes.into_iter().filter(|(_, connections)| !connections.is_empty());
         let changes = changes.map(
-            |((effect, is_ingress, [client, server], protocol, port, query, policies), connections)| Change {
+            |(
+                (effect, is_ingress, [client, server], protocol, port, (query, request), policies),
+                connections,
+            )| Change {
                 effect: match effect {
                     Effect::Allowed => "allowed",
                     Effect::DependsOnName => "unknown",
@@ -81,6 +84,7 @@ impl NodePolicies for PreviewService {
                 server,
                 port: format!("{port}/{}", protocol_name(protocol)),
                 query: query.unwrap_or_default(),
+                request: request.unwrap_or_default(),
                 policies: policies.iter().map(ToString::to_string).collect(),
                 connections: connections.len() as u64,
             },

@@ -69,6 +69,7 @@ impl Trace for TraceService {
     async fn depart(&self, request: Request<DepartRequest>) -> Result<Response<DepartResponse>, Status> {
         let request = request.into_inner();
         check_node(&self.node, &request.node)?;
+        let http = request.http.clone();
         let mut question = wire::question(request, &self.node.cluster)?;
         if let Some(learned) = self.as_learned(&question).await {
             question.destination = learned;
@@ -77,6 +78,9 @@ impl Trace for TraceService {
         let departure = self.view.depart(question).await.map_err(|error| unavailable(&error))?;
         let mut response = wire::departure(&departure, &self.node.node);
         for (way, message) in departure.ways.iter().zip(&mut response.ways) {
+            if let Some(packet) = &mut message.packet {
+                packet.http.clone_from(&http);
+            }
             message.drops = recent_drops(&self.flows, &way.packet, SystemTime::now()).await;
             let FirstPacket { source, destination, port, .. } = way.packet;
             let client = if is_from_node { BackendKey::NODE } else { source };
@@ -93,9 +97,10 @@ impl Trace for TraceService {
     async fn arrive(&self, request: Request<ArriveRequest>) -> Result<Response<ArriveResponse>, Status> {
         let request = request.into_inner();
         check_node(&self.node, &request.node)?;
+        let http = wire::parse_request(request.packet.as_ref().map_or("", |packet| &packet.http))?;
         let (packet, arrival) = wire::packet(request.packet)?;
         let Reception { steps, pod, blocked_connections } =
-            self.view.arrive(packet, arrival).await.map_err(|error| unavailable(&error))?;
+            self.view.arrive(packet, arrival, http).await.map_err(|error| unavailable(&error))?;
         let mut steps: Vec<Step> = steps.iter().map(wire::step).collect();
         if let Some((pod, namespace)) = pod {
             let found = spawn_blocking(move || listening(&namespace, packet.protocol, packet.port)).await;

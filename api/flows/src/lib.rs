@@ -17,7 +17,7 @@ pub use json::FlowJson;
 pub use merged_flows::{FlowServer, FlowServers, MAX_NEWEST, ResponseCheck, merged_flows, reason};
 pub use merged_traffic::merged_traffic;
 pub use text::{FlowText, loss_reason};
-pub use traffic_totals::{TrafficTotals, latency_bound};
+pub use traffic_totals::{RequestTotals, TrafficTotals, latency_bound};
 
 /// Key of metadata. A client that reads several clusters sends it to each relay, which then leaves out connected clusters.
 pub const OWN_NODES_ONLY: &str = "landbridge-own-nodes-only";

@@ -154,8 +154,15 @@ fn event(flow: &Flow) -> String {
             let point = usize::try_from(flow.sock_xlate_point).ok().and_then(|point| names.get(point));
             (*point.unwrap_or(&"unknown")).to_owned()
         }
-        129 if flow.is_reply == Some(true) => "dns-response proxy".to_owned(),
-        129 => "dns-request proxy".to_owned(),
+        129 => {
+            let kind = if flow.is_reply == Some(true) { "response" } else { "request" };
+            match flow.l7.as_ref().map(|l7| (&l7.dns, &l7.http, &l7.kafka)) {
+                Some((Some(_), ..)) => format!("dns-{kind} proxy"),
+                Some((_, Some(_), _)) => format!("http-{kind}"),
+                Some((.., Some(_))) => format!("kafka-{kind}"),
+                _ => "l7".to_owned(),
+            }
+        }
         other => format!("event {other}"),
     }
 }
@@ -196,7 +203,8 @@ fn policy(flow: &Flow) -> String {
         (_, 0) => "not allowed by",
         _ => "denied by",
     };
-    format!("{verb} {}", names.join(", "))
+    let details: String = flow.policy_log.iter().flat_map(|text| [": ", text]).collect();
+    format!("{verb} {}{details}", names.join(", "))
 }
 
 /// Explains why flows are missing.

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, WatchResponse, Workload};
+use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, Requests, WatchResponse, Workload};
 
 /// Edges that are added up. Further ones are omitted, because connected clusters are not trusted.
 const MAX_EDGES: usize = 50_000;
@@ -41,6 +41,18 @@ struct EdgeTotals {
     /// Number of measured times by [`latency_bound`].
     latencies: BTreeMap<u32, u64>,
     drops: BTreeMap<(u32, String), Drops>,
+    sent: Option<RequestTotals>,
+    received: Option<RequestTotals>,
+}
+
+/// A sum of [`Requests`].
+#[derive(Clone, Debug, Default)]
+pub struct RequestTotals {
+    count: u64,
+    failed: u64,
+    denied: u64,
+    /// Number of requests by [`latency_bound`].
+    durations: BTreeMap<u32, u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -85,9 +97,11 @@ impl TrafficTotals {
         }
         let totals = self.edges.entry(key).or_default();
         totals.connections = totals.connections.saturating_add(edge.connections);
-        for LatencyBucket { up_to_micros, count } in edge.latencies {
-            let bucket = totals.latencies.entry(latency_bound(up_to_micros)).or_default();
-            *bucket = bucket.saturating_add(count);
+        add_buckets(&mut totals.latencies, &edge.latencies);
+        for (sum, requests) in [(&mut totals.sent, edge.sent), (&mut totals.received, edge.received)] {
+            if let Some(requests) = requests {
+                sum.get_or_insert_default().add(&requests);
+            }
         }
         for DropCount { reason, name, packets, policies } in edge.drops {
             let reason = (reason, name);
@@ -184,14 +198,49 @@ impl EdgeTotals {
             latency_p50_micros: percentile(&self.latencies, 50),
             latency_p99_micros: percentile(&self.latencies, 99),
             drops: drops.collect(),
-            latencies: self
-                .latencies
-                .into_iter()
-                .map(|(up_to_micros, count)| LatencyBucket { up_to_micros, count })
-                .collect(),
+            latencies: buckets(self.latencies),
             counted_by_destination: key.counted_by_destination,
+            sent: self.sent.map(RequestTotals::finish),
+            received: self.received.map(RequestTotals::finish),
         }
     }
+}
+
+impl RequestTotals {
+    pub fn add(&mut self, requests: &Requests) {
+        self.count = self.count.saturating_add(requests.count);
+        self.failed = self.failed.saturating_add(requests.failed);
+        self.denied = self.denied.saturating_add(requests.denied);
+        add_buckets(&mut self.durations, &requests.durations);
+    }
+
+    /// Adds the requests of an edge, each once. If both sides have seen them, the times are those of the client.
+    pub fn add_edge(&mut self, Edge { sent, received, .. }: &Edge) {
+        if let Some(requests) = sent.as_ref().or(received.as_ref()) {
+            self.add(requests);
+        }
+        if let Some((_, received)) = sent.as_ref().zip(received.as_ref()) {
+            self.denied = self.denied.saturating_add(received.denied);
+        }
+    }
+
+    #[must_use]
+    pub fn finish(self) -> Requests {
+        let Self { count, failed, denied, durations } = self;
+        let [p50_micros, p99_micros] = [50, 99].map(|percent| percentile(&durations, percent));
+        Requests { count, failed, denied, durations: buckets(durations), p50_micros, p99_micros }
+    }
+}
+
+fn add_buckets(histogram: &mut BTreeMap<u32, u64>, buckets: &[LatencyBucket]) {
+    for LatencyBucket { up_to_micros, count } in buckets {
+        let bucket = histogram.entry(latency_bound(*up_to_micros)).or_default();
+        *bucket = bucket.saturating_add(*count);
+    }
+}
+
+fn buckets(histogram: BTreeMap<u32, u64>) -> Vec<LatencyBucket> {
+    histogram.into_iter().map(|(up_to_micros, count)| LatencyBucket { up_to_micros, count }).collect()
 }
 
 /// Orders edges: those with the most connections and drops first, and equal ones by name.
@@ -200,7 +249,8 @@ fn rank(edge: &Edge) -> impl Ord + '_ {
         workload.map(|workload| (&*workload.cluster, &*workload.namespace, &*workload.name))
     }
     let packets = edge.drops.iter().map(|drops| drops.packets);
-    let events = packets.fold(edge.connections, u64::saturating_add);
+    let requests = edge.sent.iter().chain(&edge.received).map(|requests| requests.count);
+    let events = packets.chain(requests).fold(edge.connections, u64::saturating_add);
     let names = (name(edge.source.as_ref()), name(edge.destination.as_ref()));
     (Reverse(events), names, &edge.service, edge.port, &edge.protocol, edge.counted_by_destination)
 }

@@ -13,7 +13,9 @@ mod written_rules;
 use std::collections::BTreeSet;
 
 use landbridge_api::checks::{self, Check};
-use landbridge_kvstore_schema::{CLUSTER_LABEL, ClusterName, IpPrefix, PolicyPeer, Selector};
+use landbridge_kvstore_schema::{
+    CLUSTER_LABEL, ClusterName, HttpRule, IpPrefix, Layer7Rules, PolicyPeer, Selector,
+};
 
 pub use workloads::{Workload, Workloads};
 
@@ -143,6 +145,12 @@ impl Linter<'_> {
         for peer in rule.peers.iter().filter(|_| !self.facts.workloads.are_unknown) {
             self.peer(spec, rule, peer);
         }
+        let lists = rule.rules.iter().filter_map(|rule| rule.layer7.as_deref());
+        let entries =
+            lists.flat_map(|list| if let Layer7Rules::Http(entries) = list { &entries[..] } else { &[] });
+        for message in entries.filter_map(likely_mistake).collect::<BTreeSet<_>>() {
+            self.add(&rule.path, &checks::POLICY_RULES, message);
+        }
         let peers = rule.rules.iter().flat_map(|rule| rule.peers.iter().flatten());
         let of_pods: BTreeSet<String> = peers
             .filter_map(|peer| match peer {
@@ -205,6 +213,22 @@ impl Linter<'_> {
 fn without_cluster(selector: &Selector) -> Selector {
     let others = selector.expressions.iter().filter(|expression| expression.key.key != CLUSTER_LABEL);
     Selector { expressions: others.cloned().collect() }
+}
+
+/// Says why an entry of `rules.http` matches less than its author expects.
+fn likely_mistake(HttpRule { method, path, .. }: &HttpRule) -> Option<String> {
+    let is_word = |text: &&str| text.bytes().all(|byte| byte.is_ascii_lowercase());
+    if let Some(method) = method.as_deref().filter(is_word) {
+        return Some(format!("method {method} matches no usual request, write {}", method.to_uppercase()));
+    }
+    let path = path.as_deref()?;
+    if path.starts_with(|first: char| first.is_ascii_alphanumeric()) {
+        return Some(format!("path {path} matches no request, because paths begin with /"));
+    }
+    let folder = path.strip_suffix("/*")?;
+    Some(format!(
+        "path {path} is a regular expression, and matches nothing below {folder}/; write {folder}/.*"
+    ))
 }
 
 #[cfg(test)]

@@ -142,7 +142,7 @@ impl Group for Slots<'_> {
     }
 
     fn write_key(&self, slot: usize, key: &ConnectionKey, peer: u32) {
-        let connection = Connection { key: *key, peer, reserved: [0; 5] };
+        let connection = Connection { key: *key, peer, flags: 0, reserved: [0; 4] };
         for (word, value) in connection.words().into_iter().enumerate() {
             let written = self.table.slots.write_word(self.index(slot), word, value);
             debug_assert!(written, "slot {slot} exists in every group");

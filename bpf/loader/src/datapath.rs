@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 
 use aya::{Ebpf, EbpfLoader};
@@ -41,6 +42,7 @@ const GUARDS: &str = "guards";
 const WIREGUARD: &str = "wireguard";
 const FAULTS: &str = "faults";
 const DELAY: &str = "delay";
+const PROXY: &str = "proxy/namespace";
 
 /// Settings of a [`Datapath`]. Interfaces are those of the calling thread's network namespace.
 #[derive(Clone, Debug)]
@@ -444,6 +446,18 @@ impl Datapath {
         let current =
             hooks::attach_interface(&mut self.object, &links, interface, &WIREGUARD_PROGRAMS, attachment)?;
         hooks::remove_others(&links, &[current], &WIREGUARD_PROGRAMS)
+    }
+
+    /// Lets a listening socket accept the TCP connections to all addresses and ports in the network namespace of the proxy.
+    ///
+    /// # Errors
+    /// [`DatapathError`] if the kernel refuses the socket or the program.
+    pub fn attach_listener(
+        &mut self,
+        namespace: BorrowedFd<'_>,
+        listener: BorrowedFd<'_>,
+    ) -> Result<(), DatapathError> {
+        hooks::attach_listener(&mut self.object, &self.pins.join(PROXY), namespace, listener)
     }
 
     /// Attaches the endpoint programs to `interface`, the node's end of a pod's veth pair.

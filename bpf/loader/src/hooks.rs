@@ -7,10 +7,11 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
 use aya::Ebpf;
+use aya::maps::SockMap;
 use aya::programs::links::FdLink;
 use aya::programs::tc::TcAttachOptions;
 use aya::programs::{CgroupAttachMode, LinkOrder, Program, ProgramError, SchedClassifier, TcAttachType};
@@ -18,7 +19,7 @@ use landbridge_bpf_maps::Step;
 use rustix::net::{AddressFamily, SocketType, netdevice, socket};
 
 use crate::clsact;
-use crate::error::DatapathError;
+use crate::error::{DatapathError, MapError};
 use crate::kernel_features;
 use crate::link::{self, replace_program};
 use crate::verifier::Rejection;
@@ -70,6 +71,10 @@ pub(crate) const FAULT_PROGRAMS: [InterfaceProgram; 2] =
 /// Program for the interface through which the agent returns delayed packets.
 pub(crate) const DELAY_PROGRAMS: [InterfaceProgram; 1] = [("fault_release", TcAttachType::Ingress)];
 
+/// Program for the network namespace of the proxy, and its map.
+const LISTENER_PROGRAM: &str = "to_listener";
+const LISTENER_MAP: &str = "PROXY_LISTENER";
+
 pub(crate) type InterfaceProgram = (&'static str, TcAttachType);
 
 /// How programs are attached to interfaces.
@@ -87,7 +92,7 @@ pub(crate) fn load_programs(object: &mut Ebpf) -> Result<(), DatapathError> {
     let for_encryption = GUARD_PROGRAMS.into_iter().chain([WIREGUARD_PROGRAMS[0]]);
     let of_interfaces = of_interfaces.into_iter().flatten().chain(for_encryption).map(|(name, _)| name);
     let steps = Step::ALL.map(Step::program);
-    load(object, SOCKET_PROGRAMS.into_iter().chain(of_interfaces).chain(steps))
+    load(object, SOCKET_PROGRAMS.into_iter().chain(of_interfaces).chain(steps).chain([LISTENER_PROGRAM]))
 }
 
 /// Loads the programs for drills.
@@ -102,6 +107,7 @@ fn load(object: &mut Ebpf, names: impl Iterator<Item = &'static str>) -> Result<
             Some(Program::CgroupSockAddr(program)) => program.load(),
             Some(Program::CgroupSock(program)) => program.load(),
             Some(Program::SockOps(program)) => program.load(),
+            Some(Program::SkLookup(program)) => program.load(),
             _ => return Err(DatapathError::Missing(name)),
         };
         outcome.map_err(|error| match error {
@@ -155,6 +161,27 @@ pub(crate) fn attach_cgroup(object: &mut Ebpf, links: &Path, cgroup: &Path) -> R
         pin(link, path)?;
     }
     remove_others(links, &[directory], &[])
+}
+
+/// Lets a socket accept all TCP connections in a network namespace, and pins the link in `directory` in place of an earlier one.
+pub(crate) fn attach_listener(
+    object: &mut Ebpf,
+    directory: &Path,
+    namespace: BorrowedFd<'_>,
+    listener: BorrowedFd<'_>,
+) -> Result<(), DatapathError> {
+    let map = object.map_mut(LISTENER_MAP).ok_or(DatapathError::Missing(LISTENER_MAP))?;
+    let written = SockMap::try_from(map).and_then(|mut map| map.set(0, &listener, 0));
+    written.map_err(|source| MapError::writing(LISTENER_MAP, 1, source))?;
+    let Some(Program::SkLookup(program)) = object.program_mut(LISTENER_PROGRAM) else {
+        return Err(DatapathError::Missing(LISTENER_PROGRAM));
+    };
+    let refused = attach_error(LISTENER_PROGRAM, Path::new("the namespace of the proxy"));
+    let id = program.attach(namespace).map_err(&refused)?;
+    let link = program.take_link(id).map_err(&refused)?;
+    create_directory(directory)?;
+    remove_pin(&directory.join(LISTENER_PROGRAM))?;
+    pin(link.into(), directory.join(LISTENER_PROGRAM))
 }
 
 /// Attaches programs to an interface and pins their links in a subdirectory of `links`, which is returned.

@@ -62,6 +62,8 @@ impl ConnectionEntry {
     /// The client connected to a service address, and replies get this address back here, see
     /// [`ServiceFlow`](crate::ServiceFlow).
     pub const TRANSLATED: u32 = 1 << 3;
+    /// The packets go through the proxy. It is not one of the four bits, but in [`Connection::flags`].
+    pub const PROXIED: u32 = 1 << 5;
 }
 
 /// Number of slots in a group of the connection table. The hash of a connection selects its group.
@@ -96,8 +98,10 @@ pub struct Connection {
     pub key: ConnectionKey,
     /// [`ConnectionEntry::peer`].
     pub peer: u32,
+    /// [`ConnectionEntry::PROXIED`], or 0. The first packet sets it.
+    pub flags: u32,
     /// 0; for later use.
-    pub reserved: [u32; 5],
+    pub reserved: [u32; 4],
 }
 
 impl Connection {

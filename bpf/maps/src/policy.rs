@@ -203,22 +203,14 @@ pub enum PolicyVerdict {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyEntry {
-    /// A [`PolicyVerdict`], or [`PolicyEntry::PROXY`] with further bits. The bits of all matching rules are combined.
+    /// A [`PolicyVerdict`], [`PolicyEntry::PROXY`], or both. The bits of all matching rules are combined.
     pub verdict: u8,
     /// 0; for later use.
     pub reserved: [u8; 3],
 }
 
 impl PolicyEntry {
-    /// The packets go through the proxy, which gets the other bits as their mark. With [`PolicyVerdict::Allow`] it allows
-    /// everything, and the packets also pass without it.
+    /// The packets go through the proxy. With [`PolicyVerdict::Allow`] it allows everything, and new connections also work
+    /// without it.
     pub const PROXY: u8 = 4;
-    /// How many different lists of rules for layer 7 a rule set can have for one port.
-    pub const GROUPS: usize = 5;
-
-    /// The bit that tells the proxy to allow what a list of rules allows; 0 if there is no such bit.
-    #[must_use]
-    pub const fn group(number: usize) -> u8 {
-        if number < Self::GROUPS { 8 << number } else { 0 }
-    }
 }

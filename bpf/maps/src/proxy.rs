@@ -6,7 +6,7 @@
 //!                     └─► NAMED_ADDRESSES ─► the pod may connect to these addresses
 //! ```
 
-use crate::Address;
+use crate::{Address, Direction, identity};
 
 /// Number of entries of the `NAMED_ADDRESSES` map.
 pub const NAMED_ADDRESSES_LEN: u32 = 1 << 18;
@@ -28,8 +28,33 @@ impl Proxy {
     pub const MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 1];
     /// MAC address of the node's end.
     pub const HOST_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 2];
+    /// The proxy sends to this address instead, if it works for the server of a connection.
+    pub const INGRESS_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 3];
+    /// The bit in the mark of packets and sockets, if the proxy enforces the egress rules of the client.
+    pub const EGRESS: u32 = 1 << 25;
+    /// Likewise for the ingress rules of the server.
+    pub const INGRESS: u32 = 1 << 26;
     /// The proxy sends from this port and higher ones, above those that Linux selects for pods.
     pub const FIRST_PORT: u16 = 61_000;
+
+    /// Returns the mark of a packet to the proxy: the direction of the rules, and the identity of the other side.
+    #[inline]
+    #[must_use]
+    pub const fn mark(direction: Direction, peer: u32) -> u32 {
+        let peer = if peer < identity::FIRST_LOCAL { peer } else { identity::FIRST_LOCAL };
+        peer | if matches!(direction, Direction::Ingress) { Self::INGRESS } else { Self::EGRESS }
+    }
+
+    /// The reverse of [`Proxy::mark`].
+    #[must_use]
+    pub const fn read_mark(mark: u32) -> Option<(Direction, u32)> {
+        let peer = mark % Self::EGRESS;
+        match mark - peer {
+            Self::EGRESS => Some((Direction::Egress, peer)),
+            Self::INGRESS => Some((Direction::Ingress, peer)),
+            _ => None,
+        }
+    }
 }
 
 /// The datagrams that a pod has sent to the proxy in the present eighth of a second. Value of the `PROXY_BUDGETS` map, a

@@ -38,9 +38,9 @@ pub enum Step {
     ExternalReply = 13,
     /// A copy of a first fragment: turns it into a fragment that has waited for it.
     HeldFragment = 14,
-    /// A request of a pod, or the reply of its server, after the policies: hands it to the proxy.
+    /// A packet from or to a pod, after the policies: hands it to the proxy.
     ToProxy = 15,
-    /// From the proxy: delivers a reply to its pod, or sends a request on as one of the pod.
+    /// From the proxy: delivers a packet to its pod, or sends it on as one of the pod.
     FromProxy = 16,
 }
 

@@ -82,9 +82,12 @@ fn check<T: Rules + Ipcache + Connections>(
             return Ok(ConntrackStatus::REPLY.union(status));
         }
     }
-    if flow.is_error() && tables.has_connection(&reloaded(flow).connection(direction, endpoint.tag()), now) {
+    if flow.is_error()
+        && let Some(flags) =
+            tables.connection_flags(&reloaded(flow).connection(direction, endpoint.tag()), now)
+    {
         // The error is about a reply of the endpoint.
-        return Ok(ConntrackStatus::default());
+        return Ok(ConntrackStatus::from_flags(flags & ConnectionEntry::PROXIED));
     }
     let (set, unused_forms) = match direction {
         Direction::Ingress => (endpoint.ingress, endpoint.ingress_unused_forms),
@@ -121,7 +124,8 @@ fn check<T: Rules + Ipcache + Connections>(
     // A SYN starts a new connection, even on the ports of an old one.
     if !is_syn(flow) {
         if let Some(status) = tables.update_connection(&connection, flags, now) {
-            return Ok(ConntrackStatus(status.0 & ConntrackStatus::UPDATED.0).union(audited));
+            let kept = ConntrackStatus::UPDATED.union(ConntrackStatus::PROXIED);
+            return Ok(ConntrackStatus(status.0 & kept.0).union(audited));
         }
         if is_syn_ack(flow) {
             return Err(Reason::INVALID_CONNECTION);

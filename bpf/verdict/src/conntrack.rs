@@ -58,7 +58,7 @@ const HANDSHAKE: u32 = 1 << 4;
 /// take the port of this one. An entry does not store it.
 ///
 /// The connection is closed, has waited for a reply for two seconds, or will expire soon.
-pub const REPLACEABLE: u32 = 1 << 5;
+pub const REPLACEABLE: u32 = 1 << 6;
 
 /// Converts nanoseconds of the monotonic clock to the unit of [`ConnectionEntry::expires_at`].
 ///
@@ -98,7 +98,7 @@ impl ConntrackStatus {
     pub const TRANSLATED: Self = Self(8);
     /// Policy denies the packet, but the endpoint is in [audit mode](landbridge_bpf_maps::Endpoint::AUDIT).
     pub const AUDITED: Self = Self(16);
-    /// The packet is a reply to the proxy, which has used the address of the pod.
+    /// The connection goes through the proxy, or the proxy has opened it.
     pub const PROXIED: Self = Self(32);
 
     /// Whether a packet to a pod needs more than its delivery.
@@ -108,15 +108,16 @@ impl ConntrackStatus {
         self.0 & (Self::TRANSLATED.0 | Self::PROXIED.0) != 0
     }
 
-    /// Returns [`ConntrackStatus::TRANSLATED`] if the connection's flags say so.
+    /// Returns [`ConntrackStatus::TRANSLATED`] and [`ConntrackStatus::PROXIED`] if the connection's flags say so.
     ///
     /// Without a branch, because the verifier would follow both ways.
     #[inline(always)]
     #[must_use]
     pub const fn from_flags(flags: u32) -> Self {
         const _: () = assert!(ConnectionEntry::TRANSLATED == ConntrackStatus::TRANSLATED.0 as u32);
+        const _: () = assert!(ConnectionEntry::PROXIED == ConntrackStatus::PROXIED.0 as u32);
         let [flags, ..] = flags.to_le_bytes();
-        Self(flags & Self::TRANSLATED.0)
+        Self(flags & (Self::TRANSLATED.0 | Self::PROXIED.0))
     }
 
     #[must_use]

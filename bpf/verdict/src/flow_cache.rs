@@ -169,6 +169,8 @@ pub fn is_cacheable(flow: &Flow, status: ConntrackStatus, generation: u32) -> bo
         protocol::UDP => !status.contains(ConntrackStatus::UPDATED),
         _ => false,
     };
+    // With an entry for the packets of the proxy, those of the pod could bypass it.
+    let is_expected = is_expected && !status.contains(ConntrackStatus::PROXIED);
     // Replies to the hairpin address are rewritten one by one.
     is_expected && flow.fragment == Fragment::WHOLE && !is_hairpin_reply(flow) && generation & 1 == 0
 }

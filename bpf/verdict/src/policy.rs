@@ -173,6 +173,18 @@ impl Decision {
     }
 }
 
+/// Whether a packet with the result of [`matching`] goes to the proxy, although its connection does not yet.
+///
+/// If the proxy would allow everything, it only watches, and must not break connections: it gets a packet only if it
+/// `may_join`, because it runs and the packet opens a connection.
+#[inline(always)]
+#[must_use]
+pub const fn takes_proxy(verdicts: u8, is_audited: bool, may_join: bool) -> bool {
+    let is_optional = verdicts & ALLOW != 0 || is_audited;
+    verdicts & (PolicyEntry::PROXY | PolicyVerdict::Deny as u8) == PolicyEntry::PROXY
+        && (!is_optional || may_join)
+}
+
 /// Combines the verdicts of all rules that match.
 #[inline(always)]
 fn all_verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery) -> u8 {

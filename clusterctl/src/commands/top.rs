@@ -1,5 +1,7 @@
 //! `clusterctl top`: the traffic of services.
 
+mod requests;
+
 use std::cmp::Reverse;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -24,6 +26,9 @@ const PERIOD: Duration = Duration::from_secs(10);
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Top {
+    /// Show the requests of HTTP, gRPC and Kafka that each workload gets. Only those with rules for layer 7 are seen
+    #[arg(long)]
+    requests: bool,
     #[command(flatten)]
     reading: Reading,
 }
@@ -34,7 +39,10 @@ Examples:
   clusterctl top --watch
 
   # Show which tries were refused, and which packets were dropped
-  clusterctl top -o wide";
+  clusterctl top -o wide
+
+  # Show rate, errors and duration of requests
+  clusterctl top --requests";
 
 /// A service in the output for programs.
 #[derive(Serialize)]
@@ -51,7 +59,11 @@ struct Row<'a> {
 impl Top {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let question = Question { status: SUMMARY, traffic: PERIOD };
-        let nothing = "no service was called within the last 10 seconds";
+        let nothing = if self.requests {
+            "no request has passed a rule for HTTP or Kafka within the last 10 seconds; the rule `http: [{}]` allows and shows all"
+        } else {
+            "no service was called within the last 10 seconds"
+        };
         self.reading.list(question, nothing, |answers| {
             for cluster in &answers.without_traffic {
                 eprintln!(
@@ -60,7 +72,7 @@ impl Top {
                     escaped(cluster)
                 );
             }
-            listing(answers)
+            if self.requests { requests::listing(&answers.traffic) } else { listing(answers) }
         })
     }
 }

@@ -48,6 +48,11 @@ pub(crate) struct Why {
     /// Protocol of the connection [default: tcp, or that after the port, such as :53/udp]
     #[arg(long, value_enum)]
     protocol: Option<Protocol>,
+    /// Also check a request against the rules for HTTP: `METHOD /PATH`, or `METHOD http://HOST/PATH`
+    ///
+    /// Conditions on headers, and on a host that is left out, count as met. The answer names them.
+    #[arg(long, value_name = "REQUEST", value_parser = http_request, conflicts_with = "policy")]
+    http: Option<String>,
     /// The server is a pod, even if a service has the same name
     #[arg(long)]
     pod: bool,
@@ -69,6 +74,9 @@ Examples:
   # Allow it with a new policy in cluster b
   clusterctl why a/shop/web-1 b/shop/db:5432 --policy | kubectl --context b apply -f -
 
+  # Do the rules for HTTP allow a request?
+  clusterctl why a/shop/web-1 b/shop/cart:80 --http 'GET /admin'
+
   # A service, a name server by UDP, an address outside, and ping
   clusterctl why a/shop/web-1 shop/cart
   clusterctl why a/shop/web-1 kube-system/kube-dns:53/udp
@@ -81,10 +89,17 @@ Exit codes:
   3  an obstacle was found
   5  a cluster or node did not respond, so that a part of the answer is missing";
 
+fn http_request(text: &str) -> Result<String, &'static str> {
+    match text.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, url] if url.starts_with('/') || url.starts_with("http://") => Ok(text.to_owned()),
+        _ => Err("use a method and a path, such as 'GET /admin'"),
+    }
+}
+
 /// Returns the document that `clusterctl why FROM TO -o json` prints.
 pub(crate) async fn explain(from: String, to: String, contexts: Contexts) -> anyhow::Result<Value> {
     let (protocol, pod, policy, output) = (None, false, false, Format::Json);
-    let why = Why { from, to, protocol, pod, policy, output, contexts };
+    let why = Why { from, to, http: None, protocol, pod, policy, output, contexts };
     let (from, to) = why.targets()?;
     let answer = why.ask(&from, &to, &mut Clusters::new(&why.contexts)).await?;
     serde_json::to_value(answer).context("cannot write the answer as JSON")
@@ -146,7 +161,8 @@ impl Why {
             (_, None) => bail!("name the port of the server, such as {}:80", self.to),
         };
         let destination = Some(destination);
-        let request = DepartRequest { destination, protocol: protocol.number(), port, ..request };
+        let http = self.http.clone().unwrap_or_default();
+        let request = DepartRequest { destination, protocol: protocol.number(), port, http, ..request };
         let member = clusters.member(&client).context("the cluster of the client is open")?;
         match member.cluster.trace().depart(request).await {
             Ok(response) => answer.add_departure(response.into_inner(), &client),

@@ -120,6 +120,10 @@ spec:
             - {name: LANDBRIDGE_AGENT_DNS_DENIAL, value: {{ if eq .Values.dnsProxy.dnsRejectResponseCode "refused" }}refused{{ else }}nxdomain{{ end }}}
             - {name: LANDBRIDGE_AGENT_HUBBLE, value: {{ .Values.hubble.enabled | quote }}}
             - {name: LANDBRIDGE_AGENT_HUBBLE_SOCKET, value: /run/landbridge/hubble.sock}
+            - {name: LANDBRIDGE_AGENT_HUBBLE_REDACT_HTTP_URLQUERY, value: {{ .Values.hubble.redact.http.urlQuery | quote }}}
+            {{- with .Values.hubble.redact.http.headers.allow }}
+            - {name: LANDBRIDGE_AGENT_HUBBLE_REDACT_HTTP_HEADERS_ALLOW, value: {{ join "," . | quote }}}
+            {{- end }}
             - {name: LANDBRIDGE_AGENT_CGROUP, value: /host/cgroup}
             - {name: LANDBRIDGE_AGENT_STATUS_ADDRESS, value: "127.0.0.1:9879,{{ include "landbridge.anyAddress" . }}:9962"}
             {{- with include "landbridge.mapSizes" . }}

@@ -1,5 +1,5 @@
 {{- if .Values.proxy.enabled }}
-# Enforces rules for DNS. It gets its rules and its network namespace from the agent, and works on while that restarts.
+# Enforces rules for DNS, HTTP, TLS and Kafka. It gets its rules and its network namespace from the agent, and works on while that restarts.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -35,7 +35,8 @@ spec:
         {{- range .Values.tolerations }}
         - {{ toJson . }}
         {{- end }}
-      terminationGracePeriodSeconds: 10
+      # Its connections get 30 s.
+      terminationGracePeriodSeconds: 40
       securityContext:
         seccompProfile: {type: RuntimeDefault}
         # With SELinux, only this type may write to host paths.

@@ -71,11 +71,11 @@ pub use health::{
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
     Addresses, Affinity, BalanceAlgorithm, ClientKey, DirectPeer, DnsPattern, DnsRule, Entity,
-    ExternalAccess, Failover, HostPort, IcmpType, InvalidDnsPattern, LabelExpression, LabelKey,
-    LabelOperator, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService,
-    MIGRATED_LABEL, NodePortRange, PassiveHealth, PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule,
-    PortName, RateLimits, Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, count_backends,
-    stopped_fault_key,
+    ExternalAccess, Failover, HeaderMatch, HostPort, HttpRule, IcmpType, InvalidDnsPattern, KafkaApi,
+    KafkaRole, KafkaRule, LabelExpression, LabelKey, LabelOperator, Layer7Rules, LoadBalancing, LocalBackend,
+    LocalBackendPort, LocalPod, LocalPort, LocalService, MIGRATED_LABEL, Mismatch, NodePortRange,
+    PassiveHealth, PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, RateLimits, Selector,
+    ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, count_backends, stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,

@@ -7,6 +7,7 @@
 mod fleet;
 pub mod guides;
 mod lab;
+pub mod layer7;
 mod load;
 mod manifests;
 mod map;

@@ -89,8 +89,11 @@ impl Servers {
         Ok(())
     }
 
-    /// The thread of a connection ends with that.
-    fn accept(
+    /// Serves each connection on a thread, which ends with it.
+    ///
+    /// # Errors
+    /// If the socket is closed.
+    pub fn accept(
         &mut self,
         listener: TcpListener,
         serve: fn(TcpStream) -> io::Result<()>,

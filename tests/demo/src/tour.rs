@@ -6,6 +6,7 @@ mod failover;
 mod kubernetes;
 mod names;
 mod packet_path;
+mod requests;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -98,6 +99,7 @@ fn show_all(mesh: &mut Mesh) -> anyhow::Result<()> {
     packet_path::show(mesh)?;
     policy_applies_across_clusters(mesh)?;
     failover::show(mesh)?;
+    requests::show(mesh)?;
     names::show(mesh)
 }
 

@@ -45,6 +45,8 @@ pub enum Requirement {
     Hubble,
     /// `cargo xtask setup --full` builds it if there is a Go compiler.
     Prometheus,
+    /// Kafka, its clients, gRPC and Envoy. `cargo xtask setup --full` installs them.
+    Layer7,
     /// dpkg, which builds and installs our package.
     Dpkg,
     /// Helm 4, which renders the chart in `deploy/chart`.
@@ -86,6 +88,7 @@ impl Requirement {
             Self::Kubernetes => "kubernetes",
             Self::Hubble => "hubble",
             Self::Prometheus => "prometheus",
+            Self::Layer7 => "layer7",
             Self::Dpkg => "dpkg",
             Self::Helm => "helm",
             Self::Browser => "browser",
@@ -116,6 +119,9 @@ impl Requirement {
             Self::Kubernetes => missing_for_kubernetes(),
             Self::Hubble => hubble("hubble").is_none().then(|| not_built("Hubble")),
             Self::Prometheus => prometheus().is_none().then(|| not_built("Prometheus")),
+            Self::Layer7 => layer7_peers()
+                .is_none()
+                .then(|| "Kafka and Envoy are not installed: run `cargo xtask setup --full`".to_owned()),
             Self::Dpkg => (!is_installed("dpkg-deb"))
                 .then(|| "there is no dpkg: packages are built and tested on Debian and Ubuntu".to_owned()),
             Self::Helm => helm().is_none().then(|| not_built("Helm")),
@@ -160,6 +166,11 @@ pub fn helm() -> Option<PathBuf> {
 /// Returns the path of a program of Cilium's Hubble: `hubble` or `hubble-relay`.
 pub fn hubble(program: &str) -> Option<PathBuf> {
     cache().map(|cache| cache.join("peers/hubble/bin").join(program)).filter(|path| path.is_file())
+}
+
+/// Returns the folder with Kafka's libraries in `kafka`, and the packages of Python in `python`.
+pub fn layer7_peers() -> Option<PathBuf> {
+    cache().map(|cache| cache.join("peers/layer7")).filter(|path| path.is_dir())
 }
 
 pub fn prometheus() -> Option<PathBuf> {

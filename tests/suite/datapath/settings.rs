@@ -95,7 +95,7 @@ fn assert_programs_load(all: &[Settings], budget: u32) {
             kernel.has(Feature::TcxLinks) && !settings.is_clsact
         );
         let counts = datapath.verified_instructions().unwrap();
-        assert_eq!(counts.len(), 45);
+        assert_eq!(counts.len(), 46);
         println!(
             "{settings:?}: the largest program is {:?}",
             counts.iter().max_by_key(|(_, count)| count).unwrap()

@@ -1,6 +1,6 @@
 //! What some commands need besides the tools of the build.
 
-use super::{go_module::GoModule, kubernetes, kubernetes_tests, linux::Linux, tools};
+use super::{go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, tools};
 use crate::cache::Cache;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -10,6 +10,8 @@ pub(crate) enum Extra {
     /// QEMU, and this kernel for it.
     Guest(Linux),
     Browser,
+    /// Kafka, its clients, gRPC and Envoy.
+    Layer7,
     /// Also containerd and CoreDNS.
     Kubernetes,
     /// Kubernetes' own tests of its network.
@@ -26,6 +28,12 @@ impl Extra {
             Self::Tests => &[("iptables", "iptables"), ("nftables", "nft"), ("systemd", "systemd-analyze")],
             Self::Guest(_) => &[("qemu-system-x86", "qemu-system-x86_64"), BUSYBOX, ("kmod", "kmod")],
             Self::Browser => &[("chromium", "chromium")],
+            Self::Layer7 => &[
+                ("curl", "curl"),
+                ("default-jdk-headless", "javac"),
+                ("maven", "mvn"),
+                ("python3-pip", "pip3"),
+            ],
             Self::Kubernetes => &[("runc", "runc"), BUSYBOX],
             // The images of these tests run them in pods.
             Self::KubernetesTests => &[("bind9-dnsutils", "dig"), ("curl", "curl"), ("netcat-openbsd", "nc")],
@@ -39,6 +47,7 @@ impl Extra {
             Self::Tests => tools::nextest(cache).is_some(),
             Self::Guest(linux) => linux.is_unpacked(cache),
             Self::Browser => true,
+            Self::Layer7 => layer7::is_installed(cache),
             Self::Kubernetes => kubernetes::is_built(cache),
             Self::KubernetesTests => kubernetes_tests::is_built(cache),
             Self::Programs(module) => module.is_built(cache),

@@ -52,6 +52,8 @@ pub(crate) enum Step {
         of: &'static GoModule,
         go: PathBuf,
     },
+    /// Kafka, its clients, gRPC and Envoy.
+    InstallLayer7,
     /// The etcd of the distribution.
     UnpackEtcd,
     /// etcd and etcdctl from a newer Debian release. Falls back to the etcd of the distribution.
@@ -89,6 +91,7 @@ impl Step {
             Self::BuildKubernetes { .. } => (Place::Cache, 6000),
             Self::BuildKubernetesTests { .. } => (Place::Cache, 1000),
             Self::BuildPrograms { .. } => (Place::Cache, 3000),
+            Self::InstallLayer7 => (Place::Cache, 400),
             Self::UnpackEtcd => (Place::Cache, 100),
             Self::UnpackNewerEtcd(_) => (Place::Cache, 200),
         };
@@ -116,6 +119,9 @@ impl fmt::Display for Step {
                 f.write_str("build the network tests of Kubernetes (go test -c)")
             }
             Self::BuildPrograms { of, .. } => write!(f, "build {} (go build)", of.name),
+            Self::InstallLayer7 => {
+                f.write_str("install Kafka, its clients, gRPC and Envoy into the cache (mvn, pip)")
+            }
             Self::UnpackEtcd => f.write_str("unpack the etcd of the distribution into the cache"),
             Self::UnpackNewerEtcd(_) => {
                 write!(
@@ -152,6 +158,7 @@ fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
     Ok(Some(match extra {
         Extra::Browser => return Ok(None),
         Extra::Tests => Step::InstallNextest,
+        Extra::Layer7 => Step::InstallLayer7,
         Extra::Guest(linux) => {
             let mirror = facts.mirror.clone().ok_or(
                 "the package sources have no Debian mirror to get other kernels from: tests in virtual machines will be skipped",

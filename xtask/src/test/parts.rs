@@ -66,6 +66,7 @@ const PARTS: &[Part] = &[
         &[
             "kernels::packets_pass_on_6_1",
             "kernels::rules_for_dns_work_on_6_1",
+            "kernels::rules_for_requests_work_on_6_1",
             "kernels::host_policies_work_on_6_1",
             "kernels::encryption_works_on_6_1",
             "kernels::geneve_works_on_6_1",
@@ -79,6 +80,7 @@ const PARTS: &[Part] = &[
         &[guest(LINUX_6_12)],
         &[
             "kernels::packets_pass_on_6_12",
+            "kernels::rules_for_requests_work_on_6_12",
             "kernels::encryption_works_on_6_12",
             "kernels::geneve_works_on_6_12",
         ],
@@ -94,6 +96,7 @@ const PARTS: &[Part] = &[
             "datapath::settings::the_verifier_accepts_all_programs",
             "encryption::geneve_replaces_vxlan_with_and_without_encryption",
             "kernels::guest::connected_clusters_pass_packets",
+            "layer7::a_request_passes_both_proxies",
         ],
     ),
     part("package", Level::Gate, &[Need::Package], &["installation::the_units_of_the_package_start"])
@@ -135,6 +138,7 @@ const PARTS: &[Part] = &[
             "flow_relay::hubble_reads_the_flows_of_all_nodes_from_the_apiserver",
             "hubble::hubble_relay_reads_the_flows_of_all_nodes",
             "hubble::the_command_line_of_hubble_shows_flows",
+            "layer7::peers::hubble_shows_requests",
         ],
     )
     .with_root(),
@@ -148,6 +152,21 @@ const PARTS: &[Part] = &[
             "dns_policies::no_query_is_lost_while_agent_and_proxy_restart",
             "dns_policies::real_resolvers_get_past_denied_search_domains",
             "dns_policies::what_users_of_cilium_have_reported_works",
+        ],
+    )
+    .with_root(),
+    part(
+        "layer7",
+        Level::Full,
+        &[Need::Setup(Extra::Layer7)],
+        &[
+            "layer7::peers::curl_and_grpc_work_across_clusters",
+            "layer7::peers::envoy_has_the_same_verdicts",
+            "layer7::peers::three_clients_of_kafka_work_across_clusters",
+            "layer7::trouble::audit_mode_and_open_ports_only_report",
+            "layer7::trouble::bad_clients_hurt_no_others",
+            "layer7::trouble::every_way_to_a_pod_passes_its_rules",
+            "layer7::trouble::no_request_fails_while_agent_and_proxy_are_replaced",
         ],
     )
     .with_root(),

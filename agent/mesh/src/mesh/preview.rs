@@ -10,7 +10,7 @@ use landbridge_kvstore_schema::{LocalPod, NamespacedName, Policy, RateLimits, Re
 
 use super::Mesh;
 use crate::policy::{EndpointRules, HOST, Policies, Subject};
-use crate::{FirstPacket, MeshNode, PolicyLookup, PolicyName};
+use crate::{FirstPacket, MeshNode, PolicyLookup, PolicyName, ProxyRuleSet, Request};
 
 /// A connection, or an attempt to open one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,6 +26,8 @@ pub struct SeenConnection {
     pub server_name: Option<String>,
     /// The name that the client has asked a DNS server for.
     pub query: Option<String>,
+    /// The request that the proxy has seen on it.
+    pub request: Option<Request>,
     /// Whether policies have denied it, even in audit mode.
     pub was_denied: bool,
 }
@@ -63,6 +65,7 @@ pub struct Preview {
 struct Version {
     policies: Policies,
     rules: BTreeMap<Subject, EndpointRules>,
+    proxied: BTreeMap<PolicySet, ProxyRuleSet>,
     exemptions: BTreeSet<Exemption>,
 }
 
@@ -86,7 +89,9 @@ impl Mesh {
         }
         let [before, after] = [self.policies.clone(), changed].map(|mut policies| {
             let (rules, _) = self.rule_sets_of(&mut policies, &pods, &topology);
-            Version { exemptions: self.exemptions(&policies, &topology), policies, rules }
+            let sets = rules.values().flat_map(|rules| [rules.ingress, rules.egress]);
+            let proxied = sets.filter_map(|set| Some((set, policies.for_proxy(set)?))).collect();
+            Version { exemptions: self.exemptions(&policies, &topology), policies, rules, proxied }
         });
         let changes = connections.iter().zip(&sides).enumerate().filter_map(|(connection, (seen, sides))| {
             let [(old, old_side, _), (effect, side, policies)] =
@@ -164,7 +169,7 @@ impl Mesh {
 
     fn verdict_of(
         &self,
-        Version { policies, rules, exemptions }: &Version,
+        Version { policies, rules, proxied, exemptions }: &Version,
         seen: &SeenConnection,
         subject: &NamespacedName,
         direction: Direction,
@@ -180,19 +185,27 @@ impl Mesh {
         let is_outside =
             peer >= identity::FIRST_LOCAL || peer == identity::WORLD && !self.is_in_mesh()(address);
         let (pod, peer_address) = (own.into(), self.address_in_policies(address).into());
-        let explain = |peer| {
-            let lookup =
-                PolicyLookup { pod, direction, peer, peer_address, protocol, port: port.to_be_bytes() };
-            policies.explain(subject, &lookup, self.local.id.max_clusters().local_bits())
-        };
-        let Some(found) = explain(if is_outside { identity::FIRST_LOCAL } else { peer }) else {
-            return (Effect::Allowed, Vec::new());
-        };
-        let egress = policies
-            .subject(subject)
-            .and_then(|subject| rules.get(subject))
-            .filter(|_| direction == Direction::Egress);
-        let egress = egress.map(|rules| rules.egress).unwrap_or_default();
+        let lookup =
+            |peer| PolicyLookup { pod, direction, peer, peer_address, protocol, port: port.to_be_bytes() };
+        let explain = |peer| policies.explain(subject, &lookup(peer), self.identity_bits());
+        let peer = if is_outside { identity::FIRST_LOCAL } else { peer };
+        let Some(found) = explain(peer) else { return (Effect::Allowed, Vec::new()) };
+        let sets =
+            policies.subject(subject).and_then(|subject| rules.get(subject)).copied().unwrap_or_default();
+        let set = if direction == Direction::Egress { sets.egress } else { sets.ingress };
+        if let Some((request, proxied)) = seen.request.as_ref().zip(proxied.get(&set)) {
+            let selectors =
+                seen.server_name.as_ref().map(|name| policies.about_name(set, name).1).unwrap_or_default();
+            let allowed = proxied
+                .find(&lookup(peer), &selectors, self.identity_bits())
+                .filter(|allowed| !allowed.everything);
+            let lists: Vec<_> =
+                allowed.iter().flat_map(|allowed| &allowed.lists).map(|at| &proxied.lists[*at]).collect();
+            if !lists.is_empty() && lists.iter().all(|list| request.allowed_by(&list.rules).is_none()) {
+                return (Effect::Dropped, lists.iter().filter_map(|list| list.policy()).collect());
+            }
+        }
+        let egress = if direction == Direction::Egress { set } else { PolicySet::default() };
         let allowing = |selectors: Vec<u32>| {
             let mut found = selectors.into_iter().filter(|_| is_outside).filter_map(explain);
             found.find(|found| found.verdict == Some(PolicyVerdict::Allow)).map(|found| found.policies)

@@ -15,6 +15,7 @@ mod destination;
 pub(super) mod first_packet;
 mod missing_backends;
 mod policies;
+mod requests;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -22,7 +23,7 @@ use std::net::IpAddr;
 use landbridge_bpf_maps::{Address, Reason};
 use landbridge_kvstore_schema::{ClusterName, NamespacedName};
 
-use crate::{AddressName, NearestRule, NodeRef, PolicyName};
+use crate::{AddressName, NearestRule, NodeRef, PolicyName, Request};
 
 pub use first_packet::{Arrival, FirstPacket, LiveMaps};
 pub use policies::{MissingPeer, MissingRule};
@@ -36,6 +37,8 @@ pub struct Question {
     pub protocol: u8,
     /// Destination port; for ICMP, the type. 0 for the only port of a service.
     pub port: u16,
+    /// What the connection would carry.
+    pub request: Option<Request>,
 }
 
 /// The sender, on this node.
@@ -115,6 +118,8 @@ pub enum StepKind {
     Arrival,
     /// The policies of the receiver.
     Ingress,
+    /// The rules of either side for layer 7.
+    Proxy,
 }
 
 /// Why a connection fails.
@@ -142,6 +147,7 @@ impl StepKind {
             Self::Route => "route",
             Self::Arrival => "arrival",
             Self::Ingress => "ingress",
+            Self::Proxy => "proxy",
         }
     }
 }

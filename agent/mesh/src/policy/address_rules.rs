@@ -20,7 +20,7 @@ use landbridge_bpf_maps::{BlockEntry, PeerKind, PolicyKey, PolicyVerdict, identi
 use landbridge_kvstore_schema::IpPrefix;
 
 use super::cidr_identities::all_of_family;
-use super::rule_sets::Names;
+use super::proxy_rules::RuleList;
 use crate::address_ranges::{cidr_key, covers};
 
 /// The addresses in `range`, but not in `except`.
@@ -62,12 +62,12 @@ fn within(range: IpPrefix, sorted: &[IpPrefix]) -> Range<usize> {
     start..start + sorted[start..].partition_point(|cidr| range.contains(cidr.network()))
 }
 
-/// Keys of rules without their peer, the verdict, and the names if they are rules for DNS.
+/// Keys of rules without their peer, the verdict, and the requests if they allow only some.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Ports(BTreeSet<PolicyKey>, PolicyVerdict, Option<Names>);
+struct Ports(BTreeSet<PolicyKey>, PolicyVerdict, Option<RuleList>);
 
-/// A rule, with its names if it is one for DNS.
-type Rule = (PolicyKey, PolicyVerdict, Option<Names>);
+/// A rule, with its requests if it allows only some.
+type Rule = (PolicyKey, PolicyVerdict, Option<RuleList>);
 
 impl Ports {
     fn rules_for(&self, peer: u32) -> impl Iterator<Item = Rule> {
@@ -89,20 +89,18 @@ pub(super) struct NumberedRules {
 }
 
 impl AddressRules {
-    pub(super) fn add(&mut self, blocks: Vec<IpBlock>, ports: &[PolicyKey], verdict: PolicyVerdict) {
-        self.add_with(blocks, ports, verdict, None);
-    }
-
-    /// `names` are those of a rule for DNS.
-    pub(super) fn add_with(
+    pub(super) fn add(
         &mut self,
         blocks: Vec<IpBlock>,
         ports: &[PolicyKey],
         verdict: PolicyVerdict,
-        names: Option<Names>,
+        list: Option<&RuleList>,
     ) {
         if !blocks.is_empty() && !ports.is_empty() {
-            self.0.entry(Ports(ports.iter().copied().collect(), verdict, names)).or_default().extend(blocks);
+            self.0
+                .entry(Ports(ports.iter().copied().collect(), verdict, list.cloned()))
+                .or_default()
+                .extend(blocks);
         }
     }
 
@@ -203,7 +201,12 @@ mod tests {
         vec((vec(block, 0..3), 0_u8..3), 0..5).prop_map(|rules| {
             let mut found = AddressRules::default();
             for (blocks, protocol) in rules {
-                found.add(blocks, &[PolicyKey { protocol, ..PolicyKey::default() }], PolicyVerdict::Allow);
+                found.add(
+                    blocks,
+                    &[PolicyKey { protocol, ..PolicyKey::default() }],
+                    PolicyVerdict::Allow,
+                    None,
+                );
             }
             found
         })

@@ -26,7 +26,7 @@ impl PolicyName {
     ///
     /// The namespace of a record can have a suffix: `.rule-<n>` from the second rule, `.spec-<n>`, or
     /// `.kubernetes`.
-    pub(super) fn of_record(record: &NamespacedName) -> Self {
+    pub fn of_record(record: &NamespacedName) -> Self {
         let (namespace, suffix) = match record.namespace.as_str().split_once('.') {
             Some((namespace, suffix)) => (namespace, suffix),
             None => (record.namespace.as_str(), ""),

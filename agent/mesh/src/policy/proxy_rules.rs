@@ -1,22 +1,35 @@
-//! The rules that the node's proxy evaluates: which names a pod may ask for, and which of them open a way.
+//! The rules that the node's proxy evaluates: the part of the rule sets that is about ports with rules for layer 7.
+//!
+//! The programs tell it only the identity of the peer. It finds the rules with the same function as they do, so that new rules also
+//! apply to open connections.
 
+use std::cell::RefCell;
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use landbridge_bpf_maps::identity;
-use landbridge_kvstore_schema::DnsPattern;
+use landbridge_bpf_maps::{
+    BlockEntry, Direction, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
+};
+use landbridge_bpf_verdict::policy::matching;
+use landbridge_bpf_verdict::{Decision, PolicyQuery, Rules};
+use landbridge_kvstore_schema::{DnsPattern, IpPrefix, Layer7Rules, NamespacedName};
 use serde::{Deserialize, Serialize};
 
-use super::hash;
+use super::{PolicyLookup, PolicyName, hash};
 
-/// The rules of all pods of this node that have any for DNS.
+/// The rules of all pods of this node that have any for layer 7.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ProxyRules {
     /// By each address of a pod.
     pub pods: BTreeMap<IpAddr, ProxiedPod>,
-    /// By the ID of their rule set in the maps.
-    pub rule_sets: BTreeMap<u32, DnsRules>,
+    /// By their ID in the maps.
+    pub rule_sets: BTreeMap<u32, ProxyRuleSet>,
+    /// Number of identity bits below the cluster ID.
+    pub identity_bits: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,19 +37,47 @@ pub struct ProxyRules {
 pub struct ProxiedPod {
     /// See [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag).
     pub tag: u16,
-    pub rule_set: u32,
-    /// Audit mode: queries that no rule allows pass, too.
+    /// IDs of its rule sets. One of them may have no rules for layer 7.
+    pub ingress: u32,
+    pub egress: u32,
+    /// Audit mode: requests that no rule allows pass, too.
     pub is_audited: bool,
 }
 
-/// The part of a rule set that is about DNS.
+/// A rule set, as far as it is about ports with rules for layer 7.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct DnsRules {
-    /// For each port of DNS servers, the allowed names of each [group](landbridge_bpf_maps::PolicyEntry::group).
-    pub queries: BTreeMap<u16, Vec<BTreeSet<DnsPattern>>>,
+pub struct ProxyRuleSet {
+    pub lists: Vec<RuleList>,
+    /// These ports, each with its IP protocol.
+    pub ports: Vec<(u8, RangeInclusive<u16>)>,
     /// The selectors of `toFQDNs`.
     pub selectors: BTreeMap<DnsPattern, NameSelector>,
+    /// Sorted by key. Each has its verdict and its positions in `lists`.
+    pub(super) entries: Vec<(Key, u8, Vec<usize>)>,
+    pub(super) blocks: BTreeMap<IpPrefix, [u32; 2]>,
+    pub(super) port_prefixes: u16,
+    pub(super) unused_forms: u16,
+}
+
+/// The fields of a [`PolicyKey`] without its set, in the same order.
+pub(super) type Key = (u32, [u8; 2], u8, u8, u8);
+
+/// The requests that a rule allows. Many keys share them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuleList {
+    /// The record of its policy. `None` for DNS, so that namespaces with the same rules share a rule set.
+    pub record: Option<NamespacedName>,
+    pub rules: Arc<Layer7Rules>,
+}
+
+/// What a rule set allows on a connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Allowed {
+    /// A rule without requests matches, too.
+    pub everything: bool,
+    /// Positions in [`ProxyRuleSet::lists`].
+    pub lists: BTreeSet<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,8 +85,100 @@ pub struct DnsRules {
 pub struct NameSelector {
     /// Its peer in the `POLICY` map.
     pub number: u32,
-    /// Selectors with the same value allow the same ports, so that an address needs only one of them.
+    /// Selectors with the same value allow the same ports and requests, so that an address needs only one of them.
     pub ports: u32,
+}
+
+impl ProxyRuleSet {
+    /// Returns what a connection may carry. `selectors` are the numbers that match the names of the peer's address.
+    ///
+    /// `None` if no peer has rules for layer 7 at the port.
+    pub fn find(&self, lookup: &PolicyLookup, selectors: &[u32], identity_bits: u32) -> Option<Allowed> {
+        let PolicyLookup { protocol, port, direction, .. } = *lookup;
+        self.ports
+            .iter()
+            .find(|(own, ports)| *own == protocol && ports.contains(&u16::from_be_bytes(port)))?;
+        // The address may be in a CIDR of a rule that is newer than the connection.
+        let is_outside = lookup.peer == identity::WORLD && direction == Direction::Egress;
+        let peer = if is_outside { identity::FIRST_LOCAL } else { lookup.peer };
+        let finder = Finder { set: self, lists: RefCell::default() };
+        // The programs check unknown pods for each packet.
+        let unused_forms = KeyForms(self.unused_forms | KeyForms::UNKNOWN_PODS.0);
+        let verdicts = [peer].iter().chain(selectors).fold(0, |verdicts, peer| {
+            let (set, port_prefixes) = (PolicySet(1), self.port_prefixes);
+            let mut query = PolicyQuery {
+                set,
+                peer: *peer,
+                shift: identity_bits,
+                protocol,
+                port,
+                port_prefixes,
+                unused_forms,
+            };
+            verdicts | matching(&finder, &mut query, |_| self.block_around(lookup.peer_address.into()))
+        });
+        let everything = verdicts & PolicyVerdict::Allow as u8 != 0;
+        let allowed = Allowed { everything, lists: finder.lists.into_inner() };
+        Some(if Decision::of(verdicts) == Decision::Allow { allowed } else { Allowed::default() })
+    }
+
+    fn block_around(&self, address: IpAddr) -> BlockEntry {
+        let mut around = (0..=128).rev().filter_map(|len| IpPrefix::containing(address, len).ok());
+        let [outside, mesh] = around.find_map(|cidr| self.blocks.get(&cidr)).copied().unwrap_or_default();
+        BlockEntry { outside, mesh }
+    }
+}
+
+/// Collects the lists of the rules that match.
+struct Finder<'a> {
+    set: &'a ProxyRuleSet,
+    lists: RefCell<BTreeSet<usize>>,
+}
+
+impl Rules for Finder<'_> {
+    fn verdict(&self, key: &PolicyKey) -> u8 {
+        let Ok(at) = self.set.entries.binary_search_by_key(&key_of(key), |(key, ..)| *key) else { return 0 };
+        let (_, verdict, lists) = &self.set.entries[at];
+        if verdict & PolicyEntry::PROXY != 0 {
+            self.lists.borrow_mut().extend(lists);
+        }
+        *verdict
+    }
+}
+
+impl RuleList {
+    pub fn policy(&self) -> Option<PolicyName> {
+        self.record.as_ref().map(PolicyName::of_record)
+    }
+}
+
+impl Ord for RuleList {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let by_rules = || {
+            if Arc::ptr_eq(&self.rules, &other.rules) {
+                Ordering::Equal
+            } else {
+                self.rules.cmp(&other.rules)
+            }
+        };
+        self.record.cmp(&other.record).then_with(by_rules)
+    }
+}
+
+impl PartialOrd for RuleList {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+pub(super) const fn key_of(key: &PolicyKey) -> Key {
+    (key.peer, key.port, key.protocol, key.kind, key.port_prefix_len)
+}
+
+/// Returns the ports of a key.
+pub(super) fn ports_of(key: &PolicyKey) -> RangeInclusive<u16> {
+    let first = u16::from_be_bytes(key.port);
+    first..=first | u16::MAX.checked_shr(key.port_prefix_len.into()).unwrap_or_default()
 }
 
 /// Returns [`NameSelector::number`]. It is a hash, so that learned addresses keep their meaning when rules change.

@@ -11,6 +11,7 @@ use landbridge_kvstore_schema::{
 
 use super::address_rules::IpBlock;
 use super::named_ports::{self, Ports, Receivers};
+use super::proxy_rules::RuleList;
 use super::resolution::named_port;
 use super::rule_sets::RuleSet;
 use super::{MAX_ADDRESSES, PolicyContext};
@@ -32,7 +33,7 @@ impl PolicyContext<'_> {
     /// Adds rules for the ports that pods have under the names in an egress rule.
     pub(super) fn add_receiver_rules(
         &self,
-        rule: &PolicyRule,
+        (rule, list): (&PolicyRule, Option<&RuleList>),
         receivers: &Receivers,
         rule_set: &mut RuleSet,
     ) {
@@ -49,9 +50,9 @@ impl PolicyContext<'_> {
                     if let Some(address) = address {
                         let block =
                             IpBlock { range: IpPrefix::host(address), except: Vec::new(), mesh: true };
-                        rule_set.by_address.add(vec![block], &keys.collect::<Vec<_>>(), verdict);
+                        rule_set.by_address.add(vec![block], &keys.collect::<Vec<_>>(), verdict, list);
                     } else {
-                        keys.for_each(|key| rule_set.add(to(identity.0, key), verdict));
+                        keys.for_each(|key| rule_set.add_with(to(identity.0, key), verdict, list));
                     }
                 }
             } else if rule.deny {

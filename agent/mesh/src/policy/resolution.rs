@@ -6,12 +6,13 @@ use std::sync::Arc;
 use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict, identity};
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{
-    DnsRule, Entity, IcmpType, NamedPort, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
+    DnsRule, Entity, IcmpType, Layer7Rules, NamedPort, NamespacedName, Policy, PolicyPeer, PolicyPort,
+    PolicyRule, Protocol, Selector,
 };
 
 use super::address_rules::IpBlock;
 use super::named_ports::{self, Receivers};
-use super::proxy_rules::number_of;
+use super::proxy_rules::{RuleList, number_of};
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
 use super::{PolicyContext, ResolvedPolicy, port_range, selector, unknown_pods_of};
@@ -23,7 +24,7 @@ impl PolicyContext<'_> {
     /// Returns `None` if there are more rules than the map has entries.
     pub(super) fn resolve(
         &self,
-        policy: &Policy,
+        (record, policy): (&NamespacedName, &Policy),
         own_ports: &BTreeSet<NamedPort>,
         receivers: &Receivers,
         selectors: &mut SelectorCache,
@@ -35,10 +36,11 @@ impl PolicyContext<'_> {
             let named = |rule: &PolicyRule| {
                 named_ports::named(&rule.port_names, own_ports).flat_map(named_port).collect()
             };
-            resolved.ingress = Some(self.resolve_rules(rules, &mut peers, named, None)?);
+            resolved.ingress = Some(self.resolve_rules((record, rules), &mut peers, named, None)?);
         }
         if let Some(rules) = &policy.egress {
-            resolved.egress = Some(self.resolve_rules(rules, &mut peers, |_| Vec::new(), Some(receivers))?);
+            resolved.egress =
+                Some(self.resolve_rules((record, rules), &mut peers, |_| Vec::new(), Some(receivers))?);
         }
         Some(resolved)
     }
@@ -46,7 +48,7 @@ impl PolicyContext<'_> {
     /// `named` returns more ports for all peers of a rule, `receivers` have the ports for names in egress rules.
     fn resolve_rules(
         &self,
-        rules: &[PolicyRule],
+        (record, rules): (&NamespacedName, &[PolicyRule]),
         mut peers: impl FnMut(&PolicyRule) -> Vec<(PeerKind, u32)>,
         named: impl Fn(&PolicyRule) -> Vec<PolicyKey>,
         receivers: Option<&Receivers>,
@@ -54,7 +56,13 @@ impl PolicyContext<'_> {
         let mut rule_set = RuleSet::default();
         for rule in rules {
             let verdict = if rule.deny { PolicyVerdict::Deny } else { PolicyVerdict::Allow };
-            let dns = rule.dns.as_ref().map(|dns| (dns_ports(dns), Arc::new(dns.names.clone())));
+            let list = rule.layer7.clone().map(|rules| RuleList { record: Some(record.clone()), rules });
+            let dns = rule.dns.as_ref().map(|dns| {
+                (
+                    dns_ports(dns),
+                    RuleList { record: None, rules: Arc::new(Layer7Rules::Dns(dns.names.clone())) },
+                )
+            });
             let mut ports = ports(rule.own_ports());
             ports.extend(named(rule));
             ports.extend(rule.icmp_types.iter().copied().map(icmp));
@@ -62,23 +70,27 @@ impl PolicyContext<'_> {
             for (kind, peer) in peers(rule).into_iter().chain(selectors) {
                 if let Some((ports, names)) = &dns {
                     for ports in ports {
-                        rule_set.add_dns(PolicyKey { peer, kind: kind as u8, ..*ports }, names);
+                        rule_set.add_with(
+                            PolicyKey { peer, kind: kind as u8, ..*ports },
+                            verdict,
+                            Some(names),
+                        );
                     }
                 }
                 for ports in &ports {
-                    rule_set.add(PolicyKey { peer, kind: kind as u8, ..*ports }, verdict);
+                    rule_set.add_with(PolicyKey { peer, kind: kind as u8, ..*ports }, verdict, list.as_ref());
                 }
                 if rule_set.len() > self.limits.policy {
                     return None;
                 }
             }
             rule_set.selectors.extend(rule.names.iter().cloned());
-            rule_set.by_address.add(blocks(rule), &ports, verdict);
+            rule_set.by_address.add(blocks(rule), &ports, verdict, list.as_ref());
             if let Some((ports, names)) = dns {
-                rule_set.by_address.add_with(blocks(rule), &ports, verdict, Some(names));
+                rule_set.by_address.add(blocks(rule), &ports, verdict, Some(&names));
             }
             if let Some(receivers) = receivers {
-                self.add_receiver_rules(rule, receivers, &mut rule_set);
+                self.add_receiver_rules((rule, list.as_ref()), receivers, &mut rule_set);
             }
             if rule_set.len() > self.limits.policy {
                 return None;

@@ -8,22 +8,26 @@
 //! - The set without rules always has the ID [`PolicySet::DENY_ALL`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use landbridge_bpf_maps::{
     BlockEntry, BlockKey, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
 };
-use landbridge_kvstore_schema::{DnsPattern, IpPrefix};
+use landbridge_kvstore_schema::{DnsPattern, IpPrefix, Layer7Rules};
 
 use super::address_rules::{AddressRules, NumberedRules};
-use super::proxy_rules::{DnsRules, NameSelector, number_of};
+use super::proxy_rules::{NameSelector, ProxyRuleSet, RuleList, key_of, number_of, ports_of};
 use crate::address_ranges::cidr_key;
 
 /// Contents of the `POLICY` and `IP_BLOCKS` maps.
 pub(crate) type RuleMaps = (BTreeMap<PolicyKey, PolicyEntry>, BTreeMap<BlockKey, BlockEntry>);
 
-/// The names of rules for DNS. Many keys share them.
-pub(super) type Names = Arc<BTreeSet<DnsPattern>>;
+/// The rules for layer 7 of a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Proxied {
+    /// The key also has a rule without any.
+    allows_all: bool,
+    lists: BTreeSet<RuleList>,
+}
 
 /// The rules for one direction of an endpoint. Their keys have no set ID.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,8 +36,8 @@ pub(super) struct RuleSet {
     /// Until [`RuleSet::number_cidrs`] turns them into `blocks` and more `rules`.
     pub(super) by_address: AddressRules,
     blocks: BTreeMap<IpPrefix, BlockEntry>,
-    /// Those of `rules` whose packets go through the proxy, with the names that it allows. `None` for all names.
-    dns: BTreeMap<PolicyKey, Option<Names>>,
+    /// Those of `rules` whose packets go through the proxy.
+    proxied: BTreeMap<PolicyKey, Proxied>,
     /// The selectors among the peers of `rules`.
     pub(super) selectors: BTreeSet<DnsPattern>,
     port_prefixes: u16,
@@ -46,7 +50,7 @@ impl Default for RuleSet {
             rules: BTreeMap::new(),
             by_address: AddressRules::default(),
             blocks: BTreeMap::new(),
-            dns: BTreeMap::new(),
+            proxied: BTreeMap::new(),
             selectors: BTreeSet::new(),
             port_prefixes: 0,
             unused_forms: KeyForms::ALL,
@@ -57,8 +61,8 @@ impl Default for RuleSet {
 impl RuleSet {
     /// Adds a rule. If there are two rules for the same key, the one that denies stays.
     pub(super) fn add(&mut self, key: PolicyKey, verdict: PolicyVerdict) {
-        if let Some(names) = self.dns.get_mut(&key) {
-            *names = None;
+        if let Some(proxied) = self.proxied.get_mut(&key) {
+            proxied.allows_all = true;
         }
         let entry = self.rules.entry(key).or_insert(verdict);
         *entry = verdict.max(*entry);
@@ -68,74 +72,102 @@ impl RuleSet {
         }
     }
 
-    /// Adds a rule that allows DNS queries for some names.
-    pub(super) fn add_dns(&mut self, key: PolicyKey, names: &Names) {
-        let allowed = match self.dns.remove(&key) {
-            _ if names.iter().any(DnsPattern::is_all) => None,
-            Some(Some(before)) if before == *names => Some(before),
-            Some(before) => before.map(|before| Arc::new(&*before | names)),
-            None => (!self.rules.contains_key(&key)).then(|| Arc::clone(names)),
-        };
-        self.add(key, PolicyVerdict::Allow);
-        self.dns.insert(key, allowed);
+    /// Adds a rule. With a list, it allows only these requests.
+    pub(super) fn add_with(&mut self, key: PolicyKey, verdict: PolicyVerdict, list: Option<&RuleList>) {
+        let Some(list) = list else { return self.add(key, verdict) };
+        let allows_all = self.rules.contains_key(&key);
+        let mut proxied = self.proxied.remove(&key).unwrap_or(Proxied { allows_all, lists: BTreeSet::new() });
+        proxied.lists.insert(list.clone());
+        self.add(key, verdict);
+        self.proxied.insert(key, proxied);
         self.unused_forms.0 &= !KeyForms::PROXY.0;
     }
 
-    /// The different lists of names for each port of DNS servers, in the order of their bits.
-    fn groups(&self) -> BTreeMap<u16, BTreeSet<&Names>> {
-        let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
-        for (key, names) in &self.dns {
-            groups.entry(u16::from_be_bytes(key.port)).or_default().extend(names);
-        }
-        groups
-    }
-
-    /// Whether some servers get no query at all, because there are too many different lists.
-    pub(super) fn has_too_many_groups(&self) -> bool {
-        self.groups().values().any(|groups| groups.len() > PolicyEntry::GROUPS)
+    /// The different lists of requests, sorted.
+    fn lists(&self) -> Vec<&RuleList> {
+        Vec::from_iter(self.proxied.values().flat_map(|proxied| &proxied.lists).collect::<BTreeSet<_>>())
     }
 
     /// Whether a rule for DNS allows a name at any server. `None` without such rules.
     pub(super) fn allows_query(&self, name: &str) -> Option<bool> {
-        let is_allowed =
-            |names: &Option<Names>| names.as_ref().is_none_or(|all| all.iter().any(|one| one.matches(name)));
+        let of_dns = || {
+            let lists = self
+                .proxied
+                .iter()
+                .flat_map(|(key, proxied)| proxied.lists.iter().map(move |list| (key, proxied, list)));
+            lists.filter_map(|(key, proxied, list)| match &*list.rules {
+                Layer7Rules::Dns(names) => {
+                    Some((key, proxied.allows_all || names.iter().any(|one| one.matches(name))))
+                }
+                _ => None,
+            })
+        };
         let is_wider = |(key, verdict): (&PolicyKey, &PolicyVerdict)| {
             let is_for_servers =
-                |dns: &PolicyKey| key.kind != PeerKind::Identity as u8 || key.peer == dns.peer;
-            *verdict == PolicyVerdict::Allow && key.protocol == 0 && self.dns.keys().any(is_for_servers)
+                |(dns, _): (&PolicyKey, _)| key.kind != PeerKind::Identity as u8 || key.peer == dns.peer;
+            *verdict == PolicyVerdict::Allow && key.protocol == 0 && of_dns().any(is_for_servers)
         };
-        (!self.dns.is_empty()).then(|| self.dns.values().any(is_allowed) || self.rules.iter().any(is_wider))
+        of_dns().next().map(|_| of_dns().any(|(_, is_allowed)| is_allowed) || self.rules.iter().any(is_wider))
     }
 
     /// Returns the rules for the proxy; `None` if it gets no packets.
-    fn dns_rules(&self) -> Option<DnsRules> {
-        let names =
-            |groups: BTreeSet<&Names>| groups.into_iter().map(|names| BTreeSet::clone(names)).collect();
-        let queries = self.groups().into_iter().map(|(port, groups)| (port, names(groups))).collect();
+    pub(super) fn for_proxy(&self) -> Option<ProxyRuleSet> {
+        if self.proxied.is_empty() {
+            return None;
+        }
+        let lists = self.lists();
+        let positions = |key: &PolicyKey| -> Vec<usize> {
+            let own = self.proxied.get(key).into_iter().flat_map(|proxied| &proxied.lists);
+            own.filter_map(|list| lists.binary_search(&list).ok()).collect()
+        };
+        let ports: BTreeSet<_> =
+            self.proxied.keys().map(|key| (key.protocol, ports_of(key).into_inner())).collect();
+        let is_needed = |(key, _): &(&PolicyKey, u8)| {
+            let (first, last) = ports_of(key).into_inner();
+            ports.iter().any(|(protocol, (start, end))| {
+                [0, *protocol].contains(&key.protocol) && first <= *end && *start <= last
+            })
+        };
+        let entries =
+            self.verdicts().filter(is_needed).map(|(key, verdict)| (key_of(key), verdict, positions(key)));
         let selectors = self.selectors.iter().map(|selector| {
             let number = number_of(selector);
             let keys =
                 self.rules.range(PolicyKey { peer: number, ..PolicyKey::default() }..).map(|(key, _)| key);
-            let ports = keys.take_while(|key| key.peer == number);
-            let ports: Vec<u8> =
-                ports.flat_map(|key| [key.port[0], key.port[1], key.protocol, key.port_prefix_len]).collect();
-            (selector.clone(), NameSelector { number, ports: hash(&ports) })
+            let ports = keys.take_while(|key| key.peer == number).flat_map(|key| {
+                let requests = positions(key).into_iter().flat_map(usize::to_be_bytes);
+                [key.port[0], key.port[1], key.protocol, key.port_prefix_len, self.verdict_of(key)]
+                    .into_iter()
+                    .chain(requests)
+            });
+            (selector.clone(), NameSelector { number, ports: hash(&ports.collect::<Vec<_>>()) })
         });
-        (!self.dns.is_empty()).then(|| DnsRules { queries, selectors: selectors.collect() })
+        Some(ProxyRuleSet {
+            entries: entries.collect(),
+            selectors: selectors.collect(),
+            lists: lists.iter().copied().cloned().collect(),
+            ports: ports.iter().map(|(protocol, (first, last))| (*protocol, *first..=*last)).collect(),
+            blocks: self.blocks.iter().map(|(cidr, entry)| (*cidr, [entry.outside, entry.mesh])).collect(),
+            port_prefixes: self.port_prefixes,
+            unused_forms: self.unused_forms.0,
+        })
     }
 
     /// The values of the `POLICY` map.
     fn verdicts(&self) -> impl Iterator<Item = (&PolicyKey, u8)> {
-        let groups = self.groups();
-        self.rules.iter().map(move |(key, verdict)| match (verdict, self.dns.get(key)) {
-            (PolicyVerdict::Deny, _) | (_, None) => (key, *verdict as u8),
-            (_, Some(None)) => (key, PolicyEntry::PROXY | *verdict as u8),
-            (_, Some(Some(names))) => {
-                let before =
-                    groups[&u16::from_be_bytes(key.port)].iter().take_while(|other| **other != names);
-                (key, PolicyEntry::PROXY | PolicyEntry::group(before.count()))
-            }
-        })
+        self.rules.iter().map(|(key, verdict)| (key, self.with_proxy(key, *verdict)))
+    }
+
+    fn verdict_of(&self, key: &PolicyKey) -> u8 {
+        self.get(key).map_or(0, |verdict| self.with_proxy(key, verdict))
+    }
+
+    fn with_proxy(&self, key: &PolicyKey, verdict: PolicyVerdict) -> u8 {
+        match (verdict, self.proxied.get(key)) {
+            (PolicyVerdict::Deny, _) | (_, None) => verdict as u8,
+            (_, Some(Proxied { allows_all: true, .. })) => PolicyEntry::PROXY | verdict as u8,
+            (_, Some(_)) => PolicyEntry::PROXY,
+        }
     }
 
     /// Returns the verdict of the rule with this key.
@@ -154,13 +186,12 @@ impl RuleSet {
 
     pub(super) fn extend(&mut self, other: &Self) {
         for (key, verdict) in &other.rules {
-            match other.dns.get(key) {
-                Some(Some(names)) => self.add_dns(*key, names),
-                Some(None) => {
-                    self.add_dns(*key, &Names::default());
-                    self.add(*key, *verdict);
-                }
-                None => self.add(*key, *verdict),
+            let proxied = other.proxied.get(key);
+            for list in proxied.iter().flat_map(|proxied| &proxied.lists) {
+                self.add_with(*key, *verdict, Some(list));
+            }
+            if proxied.is_none_or(|proxied| proxied.allows_all) {
+                self.add(*key, *verdict);
             }
         }
         self.selectors.extend(other.selectors.iter().cloned());
@@ -173,11 +204,8 @@ impl RuleSet {
         if !rules.is_empty() {
             self.blocks = blocks;
         }
-        for (key, verdict, names) in rules {
-            match names {
-                Some(names) => self.add_dns(key, &names),
-                None => self.add(key, verdict),
-            }
+        for (key, verdict, list) in rules {
+            self.add_with(key, verdict, list.as_ref());
         }
         Some(())
     }
@@ -208,8 +236,8 @@ impl RuleSet {
             bytes.extend(key.address.0);
             bytes.extend([key.prefix_len, entry.outside, entry.mesh].into_iter().flat_map(u32::to_be_bytes));
         }
-        for names in self.groups().into_values().flatten() {
-            bytes.extend(names.iter().flat_map(|name| name.as_str().bytes().chain([b' '])).chain([b'\n']));
+        for list in self.lists() {
+            bytes.extend(format!("{list:?}").bytes());
         }
         hash(&bytes)
     }
@@ -253,9 +281,8 @@ impl RuleSets {
     }
 
     /// Returns the rules of the sets that need the proxy.
-    pub(super) fn dns_rules(&self) -> BTreeMap<u32, DnsRules> {
-        let proxied = self.ids.iter().filter(|(rule_set, _)| !rule_set.dns.is_empty());
-        proxied.filter_map(|(rule_set, set)| Some((set.0, rule_set.dns_rules()?))).collect()
+    pub(super) fn for_proxy(&self) -> BTreeMap<u32, ProxyRuleSet> {
+        self.ids.iter().filter_map(|(rule_set, set)| Some((set.0, rule_set.for_proxy()?))).collect()
     }
 
     /// Finds a rule set in use.

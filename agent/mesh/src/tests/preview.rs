@@ -2,13 +2,14 @@
 
 use landbridge_bpf_maps::identity::WORLD;
 use landbridge_kvstore_schema::{
-    DnsPattern, DnsRule, LandbridgeRecord as _, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol,
+    DnsPattern, DnsRule, HttpRule, LandbridgeRecord as _, Layer7Rules, Policy, PolicyPeer, PolicyPort,
+    PolicyRule, Protocol,
 };
 
 use super::fixture::*;
 use super::host_policies::with;
 use crate::Effect::{self, Allowed, DependsOnName, Dropped};
-use crate::SeenConnection;
+use crate::{Request, SeenConnection};
 
 fn egress(rules: Vec<PolicyRule>) -> Policy {
     Policy { subject: with("app", "web"), egress: Some(rules), ..Policy::default() }
@@ -20,12 +21,21 @@ fn to(address: &str) -> PolicyRule {
 
 /// Returns the changes for connections to 192.0.2.1: of a running pod, one that has ended, one that knows the name, and a query.
 fn changes(before: Option<&Policy>, after: Option<&Policy>) -> [Option<Effect>; 4] {
+    changes_with(before, after, None)
+}
+
+fn changes_with(
+    before: Option<&Policy>,
+    after: Option<&Policy>,
+    request: Option<Request>,
+) -> [Option<Effect>; 4] {
     let web = [identity_record("a", 0, &[("app", "web")]), pod("shop/web", identity("a", 0))];
     let mut mesh = mesh_with_nodes(web.into_iter().chain(before.map(|before| policy("shop/x", before))));
     mesh.set_endpoints([(ip("10.1.1.5"), endpoint("shop/web", 1))].into());
     let maps = mesh.desired();
     let (client, server) = ((ip("10.1.1.5"), identity("a", 0)), (ip("192.0.2.1"), WORLD));
     let plain = SeenConnection {
+        request,
         client,
         server,
         protocol: 6,
@@ -54,6 +64,26 @@ fn only_connections_with_another_verdict_are_listed() {
     assert_eq!(changes(Some(&closed), None), [Some(Allowed); 4]);
     assert_eq!(changes(Some(&closed), Some(&egress(Vec::new()))), [None; 4]);
     assert_eq!(changes(None, Some(&Policy { egress_default_allow: true, ..closed })), [None; 4]);
+}
+
+#[test]
+fn requests_have_the_verdict_of_the_proxy() {
+    let http = |address, path: &str| PolicyRule {
+        ports: Some(vec![PolicyPort { protocol: Protocol::Tcp, port: 443.try_into().ok(), end_port: None }]),
+        layer7: Some(
+            Layer7Rules::Http(vec![HttpRule { path: Some(path.into()), ..HttpRule::default() }]).into(),
+        ),
+        ..to(address)
+    };
+    let (server, other) = ("192.0.2.1", "192.0.2.2");
+    let change = |rules| changes_with(None, Some(&egress(rules)), "GET /x/../a".parse().ok())[0];
+    assert_eq!(change(vec![http(server, "/a")]), None);
+    assert_eq!(change(vec![http(server, "/x/.*")]), Some(Dropped));
+    assert_eq!(change(vec![http(server, "/b"), http(server, "/a")]), None);
+    assert_eq!(change(vec![http(server, "/b"), http(other, "/a")]), Some(Dropped));
+    assert_eq!(change(vec![http(server, "/b"), to(server)]), None);
+    assert_eq!(change(vec![http(server, "/b"), to(other)]), Some(Dropped));
+    assert_eq!(change(vec![http(server, "/a"), PolicyRule { deny: true, ..to(server) }]), Some(Dropped));
 }
 
 #[test]

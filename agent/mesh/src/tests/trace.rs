@@ -65,7 +65,7 @@ impl LiveMaps for MapContents {
 }
 
 fn question(pod: &str, destination: Destination, port: u16) -> Question {
-    Question { sender: Sender::Pod(named(pod)), destination, protocol: 6, port }
+    Question { sender: Sender::Pod(named(pod)), destination, protocol: 6, port, request: None }
 }
 
 fn step(steps: &[Step], kind: StepKind) -> &Step {
@@ -146,7 +146,7 @@ fn follow(mesh: &Mesh, desired: &MapContents, peer: Peer, protocol: u8, port: u1
     let Departure { ways, .. } = mesh.depart(desired, false, &to);
     let packet =
         FirstPacket { source: peer.address().into(), destination: address("10.1.1.10"), protocol, port };
-    let received = mesh.arrive(desired, &packet, arrival(peer, desired));
+    let received = mesh.arrive(desired, &packet, arrival(peer, desired), None);
     [step(&ways[0].steps, StepKind::Egress).clone(), step(&received, StepKind::Ingress).clone()]
 }
 
@@ -298,7 +298,7 @@ fn the_nearest_rule_is_named_with_the_difference() {
             port: 5432,
         };
         let tunnel = Arrival::Tunnel { source: address("172.30.2.1"), identity: identity("b", 0) };
-        let steps = mesh.arrive(&maps, &packet, tunnel);
+        let steps = mesh.arrive(&maps, &packet, tunnel, None);
         let denied = step(&steps, StepKind::Ingress);
         let text = "no rule allows it: CiliumNetworkPolicy shop/p0 restricts ingress of shop/web";
         assert_eq!(denied.text, text);
@@ -308,7 +308,7 @@ fn the_nearest_rule_is_named_with_the_difference() {
 
         // From another node than that of the pod, the packet is spoofed.
         let elsewhere = Arrival::Tunnel { source: address("172.30.2.2"), identity: identity("b", 0) };
-        let steps = mesh.arrive(&maps, &packet, elsewhere);
+        let steps = mesh.arrive(&maps, &packet, elsewhere, None);
         assert_eq!(steps[0].obstacle.as_ref().unwrap().reason, Some(Reason::UNKNOWN_SENDER));
     }
 }

@@ -209,8 +209,6 @@ fn allow(
 mod tests {
     use std::net::Ipv4Addr;
 
-    use landbridge_agent_mesh::DnsRules;
-
     use super::*;
 
     /// Entries, and how many fit.
@@ -247,7 +245,7 @@ mod tests {
         let selector = |&(text, number, ports): &(&str, _, _)| {
             (text.to_owned().try_into().unwrap(), NameSelector { number, ports })
         };
-        RuleSet::new(DnsRules { selectors: selectors.iter().map(selector).collect(), ..DnsRules::default() })
+        RuleSet::new(selectors.iter().map(selector).collect())
     }
 
     #[test]

@@ -1,73 +1,45 @@
 //! Queries over TCP (RFC 7766). Those of a connection are answered one after the other.
 
-use std::collections::HashMap;
 use std::io;
-use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use socket2::{SockRef, Type};
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::task::JoinSet;
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::message::Failure;
 use super::{Action, DnsProxy, Question, SERVER_TIMEOUT};
-use crate::sockets::{Intercepted, bind, verdicts_of};
+use crate::sockets::Intercepted;
 
-/// Open connections of a pod.
-const MAX_CONNECTIONS: usize = 128;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same after the proxy has begun to stop. Resolvers send A and AAAA right after each other.
 const LAST_CALL: Duration = Duration::from_millis(200);
-/// Pause after an error, such as too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Accepts connections until `stop`, and then waits for their end.
-pub(crate) async fn serve(proxy: Rc<DnsProxy>, listener: TcpListener, stop: CancellationToken) {
-    // Each connection has a clone of its pod's value.
-    let (mut pods, mut tasks) = (HashMap::<IpAddr, Rc<()>>::new(), JoinSet::new());
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = stop.cancelled() => break,
-            Some(_) = tasks.join_next() => {
-                pods.retain(|_, connections| Rc::strong_count(connections) > 1);
-                continue;
-            }
-            accepted = listener.accept() => accepted,
-        };
-        let Ok((stream, client)) = accepted else {
-            sleep(ACCEPT_PAUSE).await;
-            continue;
-        };
-        let place = Rc::clone(pods.entry(client.ip()).or_default());
-        if Rc::strong_count(&place) > MAX_CONNECTIONS + 1 {
-            continue;
-        }
-        let (proxy, stop) = (Rc::clone(&proxy), stop.clone());
-        proxy.count_open(1);
-        tasks.spawn_local(async move {
-            if let Err(error) = converse(&proxy, stream, &stop).await {
-                debug!(%error, %client, "connection closed");
-            }
-            proxy.count_open(-1);
-            drop(place);
-        });
+/// Answers the queries of a connection until it is idle.
+pub(crate) async fn serve(
+    proxy: Rc<DnsProxy>,
+    stream: TcpStream,
+    packet: Intercepted,
+    stop: CancellationToken,
+) {
+    proxy.count_open(1);
+    if let Err(error) = converse(&proxy, stream, packet, &stop).await {
+        debug!(%error, client = %packet.client, "connection closed");
     }
-    drop(listener);
-    tasks.join_all().await;
+    proxy.count_open(-1);
 }
 
-async fn converse(proxy: &DnsProxy, mut stream: TcpStream, stop: &CancellationToken) -> io::Result<()> {
-    let verdicts = verdicts_of(SockRef::from(&stream).mark()?);
-    let packet =
-        Intercepted { client: stream.peer_addr()?, server: stream.local_addr()?, is_tcp: true, verdicts };
-    let (rule_set, mut server) = (proxy.rule_set(packet.client.ip()), None);
-    stream.set_nodelay(true)?;
+async fn converse(
+    proxy: &DnsProxy,
+    mut stream: TcpStream,
+    packet: Intercepted,
+    stop: &CancellationToken,
+) -> io::Result<()> {
+    let mut server = None;
     loop {
         let last_call = async {
             stop.cancelled().await;
@@ -77,8 +49,8 @@ async fn converse(proxy: &DnsProxy, mut stream: TcpStream, stop: &CancellationTo
             query = timeout(IDLE_TIMEOUT, read(&mut stream)) => query??,
             () = last_call => return Ok(()),
         };
-        // The verdicts are those of the first packet. The client connects again.
-        if proxy.rule_set(packet.client.ip()) != rule_set {
+        // Its rules are gone. The client connects again.
+        if proxy.rules().for_open(&packet, &[]).is_some_and(|access| access.lists.is_empty()) {
             return Ok(());
         }
         let answer = match proxy.check_query(&packet, &query) {
@@ -116,10 +88,10 @@ async fn ask(
     {
         exchanged
     } else {
-        let socket = TcpSocket::from_std_stream(bind((packet.client.ip(), 0).into(), Type::STREAM)?.into());
+        let stream = packet.connect().await?;
         // A reset frees the port at once. A pod has only a few thousand.
-        SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
-        exchange(socket.connect(packet.server).await?).await?
+        SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
+        exchange(stream).await?
     };
     if answer.first_chunk::<2>() != query.first_chunk() {
         return Err(io::ErrorKind::InvalidData.into());

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use landbridge_agent_mesh::{AddressName, Arrival, Departure, FirstPacket, Question, Step, StepKind};
+use landbridge_agent_mesh::{
+    AddressName, Arrival, Departure, FirstPacket, Question, Request, Step, StepKind,
+};
 use landbridge_bpf_maps::{ConnectionKey, Direction};
 use landbridge_kvstore_schema::NamespacedName;
 
@@ -29,9 +31,14 @@ impl NodeState<'_> {
         Ok(departure)
     }
 
-    pub(crate) fn arrive(self, packet: &FirstPacket, arrival: Arrival) -> Result<Reception, QueryError> {
+    pub(crate) fn arrive(
+        self,
+        packet: &FirstPacket,
+        arrival: Arrival,
+        request: Option<&Request>,
+    ) -> Result<Reception, QueryError> {
         let maps = KernelMaps::new(self.datapath.live_maps());
-        let steps = self.mesh.arrive(&maps, packet, arrival);
+        let steps = self.mesh.arrive(&maps, packet, arrival, request);
         maps.finish()?;
         let receiver = self.mesh.address_names(&[packet.destination.into()].into()).into_values().next();
         let pod = match receiver {

@@ -41,7 +41,7 @@ impl HostNames {
 
     /// Names the end of a flow that is outside.
     pub(super) fn apply(&mut self, flow: &mut Flow) {
-        let (FlowDetails::Packet(_), Some(source), Some(destination)) =
+        let (FlowDetails::Packet(_) | FlowDetails::Request(_), Some(source), Some(destination)) =
             (&flow.details, &mut flow.source, &mut flow.destination)
         else {
             return;
@@ -51,7 +51,8 @@ impl HostNames {
         self.name(to, source);
     }
 
-    fn name(&mut self, pod: IpAddr, end: &mut FlowEndpoint) {
+    /// Names an address outside as a pod knows it.
+    pub(super) fn name(&mut self, pod: IpAddr, end: &mut FlowEndpoint) {
         if end.name.as_deref().is_some_and(|name| !matches!(name, AddressName::Range(_))) {
             return;
         }

@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{AddressName, PolicyExplanation};
 use landbridge_bpf_loader::DatapathEvent;
 use landbridge_kvstore_schema::NodePortRange;
+use landbridge_proxy::Events;
 use landbridge_proxy::control::Request;
 use landbridge_proxy::dns::DnsEvents;
 
 use super::host_names::HostNames;
 use super::shared::Shared;
 use super::socket_owners::{SocketOwner, SocketOwners};
-use super::{EventClock, Flow, FlowNames, is_refused_call, policy_lookup};
+use super::{EventClock, Flow, FlowEndpoint, FlowNames, RequestCounts, is_refused_call, policy_lookup};
 use crate::datapath::view::{NameQuery, Names, NodeView};
 
 /// Longest wait for the events of the proxy. Those of the programs wait meanwhile.
@@ -93,18 +94,29 @@ impl FlowResolver {
         flows
     }
 
-    /// Returns the flows that the proxy has seen since the last call, and the number of those that are lost. Later flows have the
-    /// names of their addresses.
-    pub(crate) async fn flows_of_proxy(&mut self) -> (Vec<Flow>, u64) {
+    /// Returns what the proxy has seen since the last call: flows, the number of those that are lost, and counts. Later flows have
+    /// the names of their addresses.
+    pub(crate) async fn flows_of_proxy(&mut self) -> (Vec<Flow>, u64, Option<RequestCounts>) {
         // The status says if it does not run.
-        let DnsEvents { events, lost } =
+        let Events { dns: DnsEvents { events, lost }, streams } =
             self.view.ask_proxy(Request::Events, PROXY_TIMEOUT).await.unwrap_or_default();
-        if events.is_empty() {
-            return (Vec::new(), lost);
+        let lost = lost + streams.lost;
+        let connections = streams
+            .events
+            .iter()
+            .map(|event| &event.connection)
+            .chain(streams.counts.iter().map(|count| &count.connection));
+        let ends = events
+            .iter()
+            .map(|event| [event.client, event.server])
+            .chain(connections.clone().map(|one| [one.client, one.server]));
+        let addresses: BTreeSet<IpAddr> = ends.flatten().map(|end| end.ip()).collect();
+        if addresses.is_empty() {
+            return (Vec::new(), lost, None);
         }
-        let addresses: BTreeSet<IpAddr> =
-            events.iter().flat_map(|event| [event.client.ip(), event.server.ip()]).collect();
-        let query = NameQuery { unidentified: addresses.clone(), addresses, ..NameQuery::default() };
+        let identities = connections.map(|connection| connection.peer).collect();
+        let query =
+            NameQuery { unidentified: addresses.clone(), addresses, identities, ..NameQuery::default() };
         let names = self.view.names(query).await.unwrap_or_default();
         let (names, endpoints) = (self.share(names), self.view.endpoints().await.unwrap_or_default());
         let mut of_pod = BTreeMap::<&str, Vec<IpAddr>>::new();
@@ -117,7 +129,19 @@ impl FlowResolver {
             self.hosts
                 .learn(event, |address| of_address.get(&address).copied().into_iter().flatten().copied());
         }
-        (events.into_iter().map(|event| Flow::of_dns(event, &names)).collect(), lost)
+        let mut requests: Vec<_> =
+            streams.events.into_iter().map(|event| Flow::of_request(event, &names)).collect();
+        for flow in &mut requests {
+            self.hosts.apply(flow);
+        }
+        let counts = streams.counts.into_iter().map(|count| {
+            let [client, mut server] = FlowEndpoint::of_connection(&count.connection, &names);
+            self.hosts.name(client.address, &mut server);
+            ([client, server], count)
+        });
+        let counts = Some(RequestCounts { time: SystemTime::now(), counts: counts.collect() })
+            .filter(|all| !all.counts.is_empty());
+        (events.into_iter().map(|event| Flow::of_dns(event, &names)).chain(requests).collect(), lost, counts)
     }
 
     fn share(&mut self, names: Names) -> FlowNames {

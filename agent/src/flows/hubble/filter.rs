@@ -11,6 +11,7 @@
 mod endpoint;
 mod expression;
 mod fields;
+mod http;
 mod label_selector;
 
 use std::fmt::{self, Display};
@@ -20,13 +21,13 @@ use landbridge_api::hubble::flow::{EventTypeFilter, FlowFilter, TcpFlags};
 use landbridge_bpf_maps::{EventKind, TracePoint};
 use landbridge_kvstore_schema::Labels;
 use prost::Message;
-use regex::bytes::RegexBuilder;
+use regex::bytes::{Regex, RegexBuilder};
 
 use self::expression::Expression;
 use self::label_selector::LabelSelector;
 use super::interfaces::interface_index;
 use super::message::{
-    self, LAYER_7, direction, dns, event_type, ip_version, packet, tcp_flags, uuid, verdict,
+    self, LAYER_7, direction, dns, event_type, ip_version, layer7_name, packet, tcp_flags, uuid, verdict,
 };
 use crate::flows::flow::{ARRIVALS, Flow, ICMP, ICMP6, SCTP, TCP, UDP, Verdict};
 
@@ -131,6 +132,7 @@ fn conditions(
     node_labels: &Labels,
 ) -> Result<Vec<Condition>, InvalidFilter> {
     let mut conditions = endpoint::conditions(&filter)?;
+    conditions.extend(http::conditions(&filter)?);
     // Adds a condition unless the filter has no values for it.
     let mut add = |is_used: bool, condition: Condition| {
         if is_used {
@@ -148,20 +150,12 @@ fn conditions(
     add(!selectors.is_empty(), Box::new(move |_| is_selected));
     let protocols =
         protocol.iter().map(|name| protocol_numbers(name)).collect::<Result<Vec<_>, _>>()?.concat();
-    let wants_dns = protocol.iter().any(|name| name.eq_ignore_ascii_case("dns"));
-    add(
-        !protocol.is_empty(),
-        Box::new(move |flow| protocols.contains(&flow.protocol) || wants_dns && dns(flow).is_some()),
-    );
-    let queries = filter.dns_query.iter().map(|text| {
-        let expression = RegexBuilder::new(text)
-            .unicode(false)
-            .size_limit(MAX_REGEX_BYTES)
-            .dfa_size_limit(MAX_REGEX_BYTES)
-            .build();
-        expression.map_err(|error| InvalidFilter::value("regular expression", text, error))
-    });
-    let queries = queries.collect::<Result<Vec<_>, _>>()?;
+    let names = protocol.clone();
+    let has_name = move |flow: &Flow| {
+        layer7_name(flow).is_some_and(|own| names.iter().any(|name| own.eq_ignore_ascii_case(name)))
+    };
+    add(!protocol.is_empty(), Box::new(move |flow| protocols.contains(&flow.protocol) || has_name(flow)));
+    let queries = regexes(&filter.dns_query)?;
     add(
         !queries.is_empty(),
         Box::new(move |flow| {
@@ -185,7 +179,7 @@ fn conditions(
     let (reasons, uuids) = (filter.drop_reason_desc, filter.uuid);
     add(
         !reasons.is_empty(),
-        Box::new(move |flow| flow.drop_reason.is_some_and(|reason| reasons.contains(&reason.0.into()))),
+        Box::new(move |flow| flow.denial().is_some_and(|reason| reasons.contains(&reason.0.into()))),
     );
     add(!uuids.is_empty(), Box::new(move |flow| uuids.contains(&uuid(flow))));
     let encrypted = filter.encrypted;
@@ -199,6 +193,18 @@ fn conditions(
         Box::new(move |flow| expression::any_matches(&expressions, &message::message(flow, &node))),
     );
     Ok(conditions)
+}
+
+fn regexes(texts: &[String]) -> Result<Vec<Regex>, InvalidFilter> {
+    let compiled = texts.iter().map(|text| {
+        let expression = RegexBuilder::new(text)
+            .unicode(false)
+            .size_limit(MAX_REGEX_BYTES)
+            .dfa_size_limit(MAX_REGEX_BYTES)
+            .build();
+        expression.map_err(|error| InvalidFilter::value("regular expression", text, error))
+    });
+    compiled.collect()
 }
 
 /// Whether a flow is a reply. As in Cilium, a dropped packet counts as none if it is not known.
@@ -254,10 +260,9 @@ fn protocol_numbers(name: &str) -> Result<Vec<u8>, InvalidFilter> {
         "icmpv6" => vec![ICMP6],
         "igmp" => vec![IGMP],
         "vrrp" => vec![VRRP],
-        "dns" => Vec::new(),
-        "http" | "kafka" => return Err(InvalidFilter::Unsupported("layer 7 protocol")),
+        "dns" | "http" | "kafka" => Vec::new(),
         _ => {
-            let reason = "use tcp, udp, sctp, icmp, icmpv4, icmpv6, igmp, vrrp or dns";
+            let reason = "use tcp, udp, sctp, icmp, icmpv4, icmpv6, igmp, vrrp, dns, http or kafka";
             return Err(InvalidFilter::value("protocol", name, reason));
         }
     })

@@ -1,8 +1,10 @@
 //! Converts flows to messages of Hubble.
 
+pub(crate) mod request;
+
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use landbridge_agent_mesh::{AddressName, NodeRef, PolicyMatch};
+use landbridge_agent_mesh::{AddressName, NodeRef, PolicyMatch, PolicyName};
 use landbridge_api::hubble::flow::layer4::Protocol;
 use landbridge_api::hubble::flow::{
     self, Emitter, EventType, FlowType, Icmp, Ip, IpVersion, Layer4, NetworkInterface, Ports,
@@ -41,7 +43,9 @@ impl Side {
     pub(crate) fn of(self, flow: &Flow) -> Option<&FlowEndpoint> {
         match (self, &flow.details) {
             (Self::Source, _) => flow.source.as_ref(),
-            (Self::Destination, FlowDetails::Packet(_) | FlowDetails::Dns(_)) => flow.destination.as_ref(),
+            (Self::Destination, FlowDetails::Packet(_) | FlowDetails::Dns(_) | FlowDetails::Request(_)) => {
+                flow.destination.as_ref()
+            }
             (Self::Destination, FlowDetails::Socket(socket)) => {
                 flow.destination.as_ref().or(Some(&socket.service))
             }
@@ -62,7 +66,7 @@ pub(crate) fn message(flow: &Flow, node: &NodeRef) -> flow::Flow {
         }),
         verdict: verdict(flow).into(),
         drop_reason: drop_reason.into(),
-        drop_reason_desc: drop_reason.into(),
+        drop_reason_desc: flow.denial().map_or(0, |reason| reason.0.into()),
         ip: Some(ip(flow)),
         l4: layer4(flow),
         source: flow.source.as_ref().map(endpoint),
@@ -83,10 +87,11 @@ pub(crate) fn message(flow: &Flow, node: &NodeRef) -> flow::Flow {
         FlowDetails::Packet(packet) => with_packet(message, packet),
         FlowDetails::Socket(socket) => with_socket(message, socket),
         FlowDetails::Dns(event) => with_dns(message, event),
+        FlowDetails::Request(event) => request::with_request(message, event),
     }
 }
 
-fn with_dns(mut message: flow::Flow, DnsEvent { question, answer, verdict, .. }: &DnsEvent) -> flow::Flow {
+fn with_dns(mut message: flow::Flow, DnsEvent { question, answer, .. }: &DnsEvent) -> flow::Flow {
     let kind = if answer.is_some() { flow::L7FlowType::Response } else { flow::L7FlowType::Request };
     let Answer { code, addresses, aliases, ttl, record_types } = answer.clone().unwrap_or_default();
     let dns = flow::Dns {
@@ -106,11 +111,8 @@ fn with_dns(mut message: flow::Flow, DnsEvent { question, answer, verdict, .. }:
         (_, 0) => format!("DNS Answer \"{}\" TTL: {ttl} (Proxy {asked})", dns.ips.join(",")),
         _ => format!("DNS Answer RCode: {} (Proxy {asked})", response_code_name(code)),
     };
-    if *verdict == landbridge_proxy::dns::Verdict::Denied {
-        message.set_drop_reason_desc(flow::DropReason::PolicyDenied);
-    }
     message.set_type(FlowType::L7);
-    message.l7 = Some(flow::Layer7 { r#type: kind.into(), dns: Some(dns) });
+    message.l7 = Some(flow::Layer7 { r#type: kind.into(), dns: Some(dns), ..flow::Layer7::default() });
     message
 }
 
@@ -130,6 +132,11 @@ pub(crate) const fn response_code_name(code: u8) -> &'static str {
 /// Returns the query or the answer that a flow is.
 pub(crate) fn dns(flow: &Flow) -> Option<&DnsEvent> {
     if let FlowDetails::Dns(event) = &flow.details { Some(event) } else { None }
+}
+
+/// Returns the protocol of a flow of the proxy, as in Hubble's metrics.
+pub(crate) fn layer7_name(flow: &Flow) -> Option<&'static str> {
+    dns(flow).map(|_| "DNS").or_else(|| request::of(flow).map(request::protocol_name))
 }
 
 /// Returns the DNS name of an address outside.
@@ -153,7 +160,12 @@ fn with_packet(mut message: flow::Flow, packet: &PacketDetails) -> flow::Flow {
         PolicyMatch::PeerAndProtocol => 5,
         PolicyMatch::Protocol => 6,
     };
-    let policies = answer.policies.iter().map(|policy| flow::Policy {
+    with_policies(message, &answer.policies)
+}
+
+/// Names the policies that have decided.
+fn with_policies(mut message: flow::Flow, policies: &[PolicyName]) -> flow::Flow {
+    let policies = policies.iter().map(|policy| flow::Policy {
         name: policy.name.clone(),
         namespace: policy.namespace.clone().unwrap_or_default(),
         kind: policy.kind.to_owned(),
@@ -184,7 +196,7 @@ fn with_socket(mut message: flow::Flow, socket: &SocketDetails) -> flow::Flow {
 pub(crate) const fn packet(flow: &Flow) -> Option<&PacketDetails> {
     match &flow.details {
         FlowDetails::Packet(packet) => Some(packet),
-        FlowDetails::Socket(_) | FlowDetails::Dns(_) => None,
+        FlowDetails::Socket(_) | FlowDetails::Dns(_) | FlowDetails::Request(_) => None,
     }
 }
 
@@ -231,7 +243,7 @@ pub(crate) fn event_type(flow: &Flow) -> EventType {
             EventKind::PolicyVerdict | EventKind::Socket => 0,
         },
         FlowDetails::Socket(socket) => socket.point as u8,
-        FlowDetails::Dns(_) => 0,
+        FlowDetails::Dns(_) | FlowDetails::Request(_) => 0,
     };
     EventType { r#type: flow.kind().map_or(LAYER_7, |kind| kind as i32), sub_type: sub_type.into() }
 }
@@ -239,7 +251,8 @@ pub(crate) fn event_type(flow: &Flow) -> EventType {
 /// Whether the packet belongs to the reply direction of its connection. `None` if that is not known.
 pub(crate) fn is_reply(flow: &Flow) -> Option<bool> {
     let Some(packet) = packet(flow) else {
-        return Some(dns(flow).is_some_and(|event| event.answer.is_some()));
+        let is_response = request::of(flow).is_some_and(|event| event.response.is_some());
+        return Some(is_response || dns(flow).is_some_and(|event| event.answer.is_some()));
     };
     // Policies decide about packets that open a connection.
     let is_policy_drop = flow.drop_reason.is_some_and(is_by_policy);

@@ -100,7 +100,7 @@ impl FlowReader {
                         return Some(Item::Flow(flow));
                     }
                     Entry::Lost(lost) if self.includes(lost.time) => return Some(Item::Lost(*lost)),
-                    Entry::Flow(_) | Entry::Lost(_) => {}
+                    Entry::Flow(_) | Entry::Lost(_) | Entry::Requests(_) => {}
                 }
             }
             if self.position >= self.end {

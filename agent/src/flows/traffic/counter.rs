@@ -7,6 +7,7 @@
 //! | call of a service by a socket | the service of the next connections to that backend |
 //! | translation of a connection that waits for its reply | a second try: the connection moves to that backend |
 //! | drop | a drop |
+//! | counts of the proxy | requests, on edges of their own |
 //!
 //! Each connection counts once in the whole mesh. The node of the source counts those of its pods. The node of the
 //! destination counts all others, and also those of other nodes' pods, which are
@@ -21,10 +22,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{AddressName, PolicyExplanation};
-use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, WatchResponse};
+use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, Requests, WatchResponse};
 use landbridge_bpf_maps::{EventKind, Reason, SocketPoint, TracePoint};
 use landbridge_flows::{TrafficTotals, latency_bound};
 use landbridge_kvstore_schema::{ClusterName, IpPrefix};
+use landbridge_proxy::streams::{Outcome, RequestCount};
 
 use super::super::hubble::message::{is_reply, protocol_name};
 use super::super::ring;
@@ -57,6 +59,8 @@ pub(super) struct TrafficCounter {
     lost: u64,
     opening: HashMap<Client, Opening>,
     calls: HashMap<Call, Arc<Flow>>,
+    /// The edges with requests.
+    requests: TrafficTotals,
     /// Time of the newest flow.
     now: SystemTime,
 }
@@ -129,6 +133,7 @@ impl TrafficCounter {
             lost: 0,
             opening: HashMap::new(),
             calls: HashMap::new(),
+            requests: TrafficTotals::default(),
             now: SystemTime::UNIX_EPOCH,
         }
     }
@@ -137,6 +142,11 @@ impl TrafficCounter {
         match entry {
             ring::Entry::Flow(flow) => self.record_flow(flow),
             ring::Entry::Lost(events) => self.record_lost(events.count),
+            ring::Entry::Requests(all) => {
+                all.counts.iter().for_each(|(ends, count)| {
+                    self.requests.add_edge(request_edge(ends, count, &self.cluster));
+                });
+            }
         }
     }
 
@@ -146,7 +156,7 @@ impl TrafficCounter {
 
     /// Returns the traffic since the last call, which was `duration` ago.
     pub(super) fn finish(&mut self, duration: Duration) -> WatchResponse {
-        let mut totals = TrafficTotals::default();
+        let mut totals = std::mem::take(&mut self.requests);
         totals.add(WatchResponse {
             interval_millis: duration.as_millis().try_into().unwrap_or(u32::MAX),
             omitted_edges: std::mem::take(&mut self.omitted),
@@ -167,7 +177,7 @@ impl TrafficCounter {
         self.now = self.now.max(flow.time);
         match &flow.details {
             FlowDetails::Socket(socket) => self.record_call(flow, socket),
-            FlowDetails::Dns(_) => {}
+            FlowDetails::Dns(_) | FlowDetails::Request(_) => {}
             FlowDetails::Packet(packet) => match packet.kind {
                 EventKind::Drop => self.record_drop(flow, packet),
                 EventKind::Trace if packet.opens => self.record_connection(flow, packet),
@@ -439,11 +449,40 @@ impl Pair {
     }
 }
 
+fn request_edge([client, server]: &[FlowEndpoint; 2], found: &RequestCount, cluster: &ClusterName) -> Edge {
+    let count = found.durations.iter().map(|(_, count)| count).sum();
+    let durations = found.durations.iter().filter(|_| !found.is_denied);
+    let requests = Requests {
+        count,
+        failed: if found.outcome.is_failure() && !found.is_denied { count } else { 0 },
+        denied: if found.is_denied { count } else { 0 },
+        durations: durations.map(|&(up_to_micros, count)| LatencyBucket { up_to_micros, count }).collect(),
+        ..Requests::default()
+    };
+    let (sent, received) =
+        if found.connection.is_ingress { (None, Some(requests)) } else { (Some(requests), None) };
+    let protocol = match found.outcome {
+        Outcome::Http { grpc_status: None, .. } => "HTTP",
+        Outcome::Http { .. } => "gRPC",
+        Outcome::Kafka { .. } => "Kafka",
+    };
+    let [source, destination] = [client, server].map(|end| Some(workload(end, cluster)));
+    Edge {
+        source,
+        destination,
+        port: server.port.into(),
+        protocol: protocol.to_owned(),
+        sent,
+        received,
+        ..Edge::default()
+    }
+}
+
 /// Returns the service that a socket called, or that has sent a reply.
 fn called(flow: &Flow) -> Option<&FlowEndpoint> {
     match &flow.details {
         FlowDetails::Socket(socket) => Some(&socket.service),
-        FlowDetails::Packet(_) | FlowDetails::Dns(_) => {
+        FlowDetails::Packet(_) | FlowDetails::Dns(_) | FlowDetails::Request(_) => {
             let is_service =
                 |source: &&FlowEndpoint| matches!(source.name.as_deref(), Some(AddressName::Service(_)));
             flow.source.as_ref().filter(is_service)

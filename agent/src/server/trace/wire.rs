@@ -20,7 +20,7 @@ fn invalid(error: impl std::fmt::Display) -> Status {
 
 /// Parses a request to this cluster.
 pub(super) fn question(request: DepartRequest, own: &ClusterName) -> Result<Question, Status> {
-    let DepartRequest { node: _, pod, destination, protocol, port } = request;
+    let DepartRequest { node: _, pod, destination, protocol, port, http } = request;
     let api::Destination { cluster, kind, host } =
         destination.ok_or_else(|| invalid("the request has no destination"))?;
     let named = |name: &str| name.parse::<NamespacedName>().map_err(invalid);
@@ -39,7 +39,17 @@ pub(super) fn question(request: DepartRequest, own: &ClusterName) -> Result<Ques
         Kind::Service(service) => Destination::Service { service: named(&service)?, cluster },
     };
     let sender = if pod.is_empty() { Sender::Node } else { Sender::Pod(named(&pod)?) };
-    Ok(Question { sender, destination, protocol: parse_protocol(protocol)?, port: parse_port(port)? })
+    Ok(Question {
+        sender,
+        destination,
+        protocol: parse_protocol(protocol)?,
+        port: parse_port(port)?,
+        request: parse_request(&http)?,
+    })
+}
+
+pub(super) fn parse_request(http: &str) -> Result<Option<landbridge_agent_mesh::Request>, Status> {
+    (!http.is_empty()).then(|| http.parse().map_err(invalid)).transpose()
 }
 
 fn parse_address(text: &str) -> Result<IpAddr, Status> {
@@ -106,6 +116,7 @@ fn way(way: &Way) -> api::Way {
             carrier: carrier.into(),
             tunnel_source,
             identity,
+            http: String::new(),
         }
     });
     api::Way {

@@ -154,7 +154,7 @@ fn flow_flags() -> Vec<Flag> {
         flow(
             "protocol",
             "NAME",
-            "Show flows of a protocol: tcp, udp, icmp, icmpv6, sctp, dns",
+            "Show flows of a protocol: tcp, udp, icmp, icmpv6, sctp, dns, http, kafka",
             |filter, value| text(&mut filter.protocol, value),
         ),
         flow("verdict", "VERDICT", "Show FORWARDED, DROPPED, AUDIT or TRANSLATED flows", |filter, value| {
@@ -201,6 +201,24 @@ fn flow_flags() -> Vec<Flag> {
         ),
         flow("interface", "NAME", "Show packets at a network interface of the node", |filter, value| {
             push(&mut filter.interface, Ok(NetworkInterface { index: 0, name: value.to_owned() }))
+        }),
+        flow(
+            "http-status",
+            "CODE",
+            "Show responses of HTTP with a status, such as 403 or 5+",
+            |filter, value| text(&mut filter.http_status_code, value),
+        ),
+        flow("http-method", "METHOD", "Show flows of HTTP with a method, such as POST", |filter, value| {
+            text(&mut filter.http_method, value)
+        }),
+        flow(
+            "http-path",
+            "REGEX",
+            "Show flows of HTTP whose path matches, such as '^/api/'",
+            |filter, value| text(&mut filter.http_path, value),
+        ),
+        flow("http-url", "REGEX", "Show flows of HTTP whose URL matches", |filter, value| {
+            text(&mut filter.http_url, value)
         }),
         flow("ip-version", "VERSION", "Show flows of IPv4 or IPv6", ip_version),
         flow("uuid", "UUID", "Show one flow, by its identifier in the JSON output", |filter, value| {

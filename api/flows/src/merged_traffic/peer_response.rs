@@ -25,9 +25,18 @@ pub(super) fn restrict(peer: &str, response: &mut WatchResponse, max_edges: usiz
             // The cluster of the source measures these times.
             edge.latencies.clear();
         }
+        edge.sent = edge.sent.take().filter(|_| source == peer);
+        edge.received = edge
+            .received
+            .take()
+            .filter(|_| edge.destination.as_ref().is_some_and(|side| side.cluster == peer));
+        let requests = edge.sent.iter_mut().chain(&mut edge.received).flat_map(|requests| {
+            let durations = requests.durations.iter_mut().map(|bucket| &mut bucket.count);
+            durations.chain([&mut requests.count, &mut requests.failed, &mut requests.denied])
+        });
         let packets = edge.drops.iter_mut().map(|drops| &mut drops.packets);
         let latencies = edge.latencies.iter_mut().map(|bucket| &mut bucket.count);
-        for count in packets.chain(latencies).chain([&mut edge.connections]) {
+        for count in packets.chain(latencies).chain(requests).chain([&mut edge.connections]) {
             *count = MAX_COUNT.min(*count);
         }
     }

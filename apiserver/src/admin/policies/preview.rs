@@ -94,9 +94,10 @@ fn merged(responses: Vec<Result<PreviewResponse, String>>, warnings: Vec<String>
             .unwrap_or(0);
         warnings.extend(response.warnings);
         for change in response.changes {
-            let Change { effect, direction, client, server, port, query, policies, connections } =
+            let Change { effect, direction, client, server, port, query, request, policies, connections } =
                 change.clone();
-            let key = (effect != "dropped", effect, client, server, port, query, direction, policies);
+            let key =
+                (effect != "dropped", effect, client, server, port, query, request, direction, policies);
             changes.entry(key).and_modify(|known| known.connections += connections).or_insert(change);
         }
     }

@@ -144,7 +144,14 @@ impl Candidate {
         let covered_by = |deny: bool| {
             let others = || others().filter(move |other| other.rule.denies() == deny);
             let mut first = None;
-            let parts = self.rule.rules.iter().flat_map(single_peers).collect::<Vec<_>>();
+            // A part without ports could not be read, and has its own finding.
+            let has_ports = |rule: &&PolicyRule| {
+                !rule.ports.as_ref().is_some_and(Vec::is_empty)
+                    || rule.dns.is_some()
+                    || !rule.icmp_types.is_empty()
+                    || !rule.port_names.is_empty()
+            };
+            let parts = self.rule.rules.iter().filter(has_ports).flat_map(single_peers).collect::<Vec<_>>();
             let is_covered = parts.iter().all(|part| {
                 let found = others().find(|other| other.covers(part, self));
                 first = first.or(found);
@@ -262,6 +269,10 @@ pub(super) fn contains(range: &IpPrefix, inner: &IpPrefix) -> bool {
 }
 
 fn ports_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
+    // A rule for requests allows less than its ports, and gives flows even where all are allowed.
+    if wide.layer7 != narrow.layer7 && !wide.deny {
+        return false;
+    }
     // Also where all queries are allowed, a rule for DNS lets the node see the answers.
     if narrow.dns.is_some() && !wide.deny {
         return wide.dns == narrow.dns;

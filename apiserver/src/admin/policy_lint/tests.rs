@@ -116,10 +116,19 @@ fn a_rule_that_matches_nothing_is_reported() {
     only(&rule("{fromEndpoints: []}"), "M0604 spec.ingress[0]:", "allows nothing");
     only(&rule("{fromCIDR: [10.1.3.0/24]}"), "M0604 spec.ingress[0]:", "10.1.3.0/24 has addresses of pods");
     only(
-        &rule("{fromEndpoints: [{}], toPorts: [{ports: [{port: '80'}], rules: {http: [{}]}}]}"),
+        &rule("{fromEndpoints: [{}], toPorts: [{ports: [{port: '80'}], listener: {}}]}"),
         "M0602",
         "allows nothing",
     );
+    let http =
+        |entry: &str| format!("{{toPorts: [{{ports: [{{port: '80'}}], rules: {{http: [{entry}]}}}}]}}");
+    for (entry, words) in
+        [("{method: get}", "write GET"), ("{path: a}", "begin with /"), ("{path: /a/*}", "write /a/.*")]
+    {
+        only(&rule(&http(entry)), "M0604 spec.ingress[0]:", words);
+    }
+    let unread = "{toPorts: [{ports: [{port: '81'}], listener: {}}]}";
+    only(&rule(&format!("{{toPorts: [{{ports: [{{port: '82'}}]}}]}}, {unread}")), "M0602", "allows nothing");
 }
 
 #[test]
@@ -191,15 +200,15 @@ fn names_need_a_rule_for_dns_that_allows_them() {
 fn each_gap_is_listed_with_who_loses_what() {
     let found = findings(&cilium("x", "{endpointSelector: {matchLabels: {app: web}}, egress: [
         {toEndpoints: [{matchLabels: {app: db}}], authentication: {mode: required}, toPorts: [
-          {ports: [{port: '53', protocol: UDP}], listener: {}, serverNames: [a]}, {ports: [{port: '80'}]}]}],
-        ingress: [{fromEntities: [world], toPorts: [{ports: [{port: '9092'}], rules: {kafka: [{topic: a}]}}]}],
+          {ports: [{port: '53', protocol: UDP}], listener: {}, originatingTLS: {}}, {ports: [{port: '80'}]}]}],
+        ingress: [{fromEntities: [world], toPorts: [{ports: [{port: '9092'}], terminatingTLS: {}}]}],
         ingressDeny: [{fromGroups: [{}]}]}"), "");
     let (web, db) = ("pods with app=web in namespace shop", "pods with app=db in namespace shop");
     for (field, loss) in [
         ("authentication", format!("{web} can no longer reach {db} at port 53/UDP (DNS) and 80, unless")),
         ("listener", format!("{web} can no longer reach {db} at port 53/UDP (DNS), unless")),
-        ("serverNames", format!("{web} can no longer reach {db} at port 53/UDP (DNS), unless")),
-        ("kafka", format!("the entity world can no longer reach {web} at port 9092, unless")),
+        ("originatingTLS", format!("{web} can no longer reach {db} at port 53/UDP (DNS), unless")),
+        ("terminatingTLS", format!("the entity world can no longer reach {web} at port 9092, unless")),
         ("fromGroups", format!("{web} lose all ingress traffic")),
     ] {
         assert!(found.iter().any(|one| one.contains(field) && one.contains(&loss)), "{field}: {found:#?}");

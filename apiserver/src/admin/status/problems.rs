@@ -106,7 +106,7 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
         }
         if report.proxy == landbridge_kvstore_schema::ProxyState::Stopped {
             problems.push(&checks::PROXY, format!(
-                "node {node}: the proxy does not run, so that rules for DNS and toFQDNs allow no new names; see the logs of \
+                "node {node}: the proxy does not run, so that traffic with rules for DNS, HTTP, TLS or Kafka is dropped; see the logs of \
                  landbridge-proxy and of the agent"
             ));
         }

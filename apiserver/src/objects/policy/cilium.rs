@@ -1,6 +1,6 @@
 //! Parses `CiliumNetworkPolicy` and `CiliumClusterwideNetworkPolicy`, `cilium.io/v2`.
 //!
-//! A rule with an unsupported field (rules for HTTP, …) allows nothing, or denies everything if it
+//! A rule with an unsupported field (`listener`, …) allows nothing, or denies everything if it
 //! is a deny rule. The entity `kube-apiserver` stands for the backends of the service `default/kubernetes`.
 //!
 //! Rules have the same meaning as in Cilium (`pkg/policy/api` and `pkg/policy/rule.go`): a rule without peers
@@ -14,6 +14,7 @@ mod hosts;
 mod icmp;
 mod names;
 mod ports;
+mod requests;
 
 use std::cell::RefCell;
 
@@ -428,11 +429,12 @@ impl DirectionRule {
                 .field("icmps")
                 .error("icmps cannot be combined with toPorts, use a rule for each"));
         }
-        let of_dns = RefCell::new(Warnings::new());
-        let ports =
-            |path: &FieldPath, rule: &Value| ports(path, rule, is_egress && !deny, &mut of_dns.borrow_mut());
+        let of_requests = RefCell::new(Warnings::new());
+        let ports = |path: &FieldPath, rule: &Value| {
+            ports(path, rule, (is_egress, deny), &mut of_requests.borrow_mut())
+        };
         let mut found = read_list(&path.field("toPorts"), &to_ports, deny, warnings, ports)?;
-        warnings.extend(of_dns.into_inner());
+        warnings.extend(of_requests.into_inner());
         if !names.is_empty() && found.iter().flatten().any(|port| matches!(port, RulePort::Dns(_))) {
             return Err(
                 of_names.error("toFQDNs cannot be combined with rules.dns, use a rule for the DNS server")

@@ -3,7 +3,11 @@
 //! - Without an unreadable part, an allow rule allows less.
 //! - Without an unreadable part, a deny rule would deny less. So it denies everything instead.
 
-use landbridge_kvstore_schema::{DnsPattern, DnsRule, IcmpType, PolicyPort, PolicyRule, PortName, Protocol};
+use std::sync::Arc;
+
+use landbridge_kvstore_schema::{
+    DnsPattern, DnsRule, IcmpType, Layer7Rules, PolicyPort, PolicyRule, PortName, Protocol,
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_path_to_error::Segment;
@@ -11,16 +15,14 @@ use serde_path_to_error::Segment;
 use crate::objects::{FieldError, FieldPath, Warnings};
 
 /// Fields of Cilium's policies that are no typing mistakes.
-const NOT_SUPPORTED: [&str; 12] = [
+const NOT_SUPPORTED: [&str; 10] = [
     "authentication",
     "fromGroups",
     "fromRequires",
-    "http",
-    "kafka",
     "l7proto",
     "listener",
     "originatingTLS",
-    "serverNames",
+    "secret",
     "terminatingTLS",
     "toGroups",
     "toRequires",
@@ -75,6 +77,8 @@ pub(super) enum RulePort {
     Name(PortName),
     Icmp(IcmpType),
     Dns(DnsRule),
+    /// Ports of the first two kinds, with the requests that they may get.
+    Requests(Vec<Self>, Arc<Layer7Rules>),
 }
 
 impl RulePort {
@@ -100,13 +104,17 @@ impl RulePort {
 pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<PolicyRule> {
     let Some(ports) = ports else { return vec![rule] };
     let (mut numbers, mut port_names, mut icmp_types) = (Vec::new(), Vec::new(), Vec::new());
-    let mut for_dns = Vec::new();
+    let mut proxied = Vec::new();
     for port in ports {
         match port {
             RulePort::Dns(dns) => {
                 let ports =
                     if dns.names.iter().any(DnsPattern::is_all) { dns.ports.clone() } else { Vec::new() };
-                for_dns.push(PolicyRule { ports: Some(ports), dns: Some(dns), ..rule.clone() });
+                proxied.push(PolicyRule { ports: Some(ports), dns: Some(dns), ..rule.clone() });
+            }
+            RulePort::Requests(ports, requests) => {
+                proxied
+                    .extend(with_ports(PolicyRule { layer7: Some(requests), ..rule.clone() }, Some(ports)));
             }
             RulePort::Numbers(port) => numbers.push(port),
             RulePort::Name(name) => port_names.push(name),
@@ -114,11 +122,11 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
         }
     }
     let has_others = !port_names.is_empty() || !icmp_types.is_empty();
-    let by_number = (!numbers.is_empty() || !has_others && for_dns.is_empty())
+    let by_number = (!numbers.is_empty() || !has_others && proxied.is_empty())
         .then(|| PolicyRule { ports: Some(numbers), ..rule.clone() });
     let ports = (!rule.deny).then(Vec::new);
     let others = has_others.then_some(PolicyRule { ports, port_names, icmp_types, ..rule });
-    by_number.into_iter().chain(others).chain(for_dns).collect()
+    by_number.into_iter().chain(others).chain(proxied).collect()
 }
 
 /// What a policy does instead of a part that cannot be evaluated.

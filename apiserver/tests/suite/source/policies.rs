@@ -127,10 +127,10 @@ fn a_part_that_cannot_be_evaluated_fails_closed() {
             r#"{"subject":[],"ingress":null,"egress":[]}"#,
         ),
         (
-            "ingress:\n- toPorts:\n  - ports: [{port: \"80\"}]\n    rules: {http: [{path: /}]}\n  - ports: \
+            "ingress:\n- toPorts:\n  - ports: [{port: \"80\"}]\n    listener: {name: a}\n  - ports: \
              [{port: \"81\"}]",
-            "11:15",
-            "http is not supported yet",
+            "11:7",
+            "listener is not supported yet",
             r#"{"subject":[],"ingress":[{"deny":false,"peers":null,"ports":[{"protocol":"ANY","port":81}]}],"egress":null}"#,
         ),
         (
@@ -389,4 +389,72 @@ fn kubernetes_network_policies_are_parsed() {
         rule_with_problem(&later, "6:10", "allows nothing"),
         r#"{"subject":[],"ingress":[],"egress":[]}"#
     );
+}
+
+fn with_requests(direction: &str, to_ports: &str) -> String {
+    cilium(&format!("endpointSelector: {{}}\n{direction}:\n- toPorts:\n  - {to_ports}"))
+}
+
+#[test]
+fn an_agent_that_does_not_know_rules_for_requests_allows_none() {
+    let text =
+        with_requests("ingress", "{ports: [{port: '80'}], rules: {http: [{path: /a, headers: ['X-A: b']}]}}");
+    let record = rule(&text);
+    let found: serde_json::Value = serde_json::from_str(&record).unwrap();
+    for rule in found["ingress"].as_array().unwrap() {
+        assert_eq!(rule["ports"], serde_json::json!([]), "{record}");
+    }
+    assert!(
+        record.contains(r#""ports":[{"protocol":"TCP","port":80}]"#) && record.contains("x-a"),
+        "{record}"
+    );
+    assert_eq!(
+        serde_json::from_str::<Policy>(&record).unwrap(),
+        objects(&text).policies.values().next().unwrap().rules[0]
+    );
+}
+
+#[test]
+fn a_wrong_rule_for_requests_is_named_and_allows_nothing() {
+    let list = |kind: &str, entry: &str| format!("{{ports: [{{port: '80'}}], rules: {{{kind}: [{entry}]}}}}");
+    for (direction, to_ports, words) in [
+        ("ingress", list("http", "{path: '/x)|(.*'}"), "invalid regular expression"),
+        ("ingress", list("http", "{paht: /x}"), "unknown field `paht`"),
+        (
+            "ingress",
+            list("http", "{headerMatches: [{name: x, secret: {name: x}}]}"),
+            "secret is not supported",
+        ),
+        (
+            "ingress",
+            list("http", "{headerMatches: [{name: Host, value: x, mismatch: REPLACE}]}"),
+            "cannot be changed",
+        ),
+        ("egress", list("kafka", "{role: produce, apiKey: fetch}"), "either role or apiKey"),
+        ("egress", list("kafka", "{topic: 'x.*'}"), "without wildcards"),
+        ("egress", list("kafka", "{apiKey: read}"), "unknown API"),
+        ("egress", list("kafka", "{apiVersion: '-1'}"), "invalid version"),
+        ("egress", "{ports: [{port: '0'}], rules: {http: [{}]}}".to_owned(), "need ports"),
+        (
+            "egress",
+            "{ports: [{port: '80', protocol: UDP}], rules: {http: [{}]}}".to_owned(),
+            "with TCP or ANY",
+        ),
+        (
+            "egress",
+            "{ports: [{port: '80'}], rules: {http: [{}]}, serverNames: [x]}".to_owned(),
+            "only one of",
+        ),
+        ("egressDeny", list("http", "{}"), "requests cannot be denied"),
+    ] {
+        let checked = check(&with_requests(direction, &to_ports));
+        let problems: Vec<_> = checked.problems.iter().map(ToString::to_string).collect();
+        assert!(matches!(&problems[..], [problem] if problem.contains(words)), "{to_ports}: {problems:?}");
+        let policy = &checked.objects.policies.values().next().unwrap().rules[0];
+        for rule in policy.ingress.iter().chain(&policy.egress).flatten().filter(|rule| !rule.deny) {
+            let requests = rule.layer7.as_ref().map(|list| serde_json::to_string(list).unwrap());
+            let is_closed = rule.ports.as_ref().is_some_and(Vec::is_empty);
+            assert!(is_closed || requests.is_some_and(|list| list.ends_with(":[]}")), "{to_ports}: {rule:?}");
+        }
+    }
 }

@@ -205,6 +205,10 @@ fn check_policy(ctx: &TcContext) -> Outcome {
         return Ok(PASS);
     };
     let status = check_endpoint(ctx, receiver, IN, &mut flow, peer).or_drop(IN)?;
+    if status.contains(ConntrackStatus::PROXIED) {
+        TailCallArgs { peer, status }.write(ctx);
+        return tail_call(ctx, Step::ToProxy, IN);
+    }
     let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
     count(Reason::FORWARDED, IN, len);
     trace(ctx, &flow, TracePoint::ToEndpoint, IN, (peer, backend), status);

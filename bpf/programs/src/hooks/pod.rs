@@ -1,10 +1,9 @@
 //! Programs at the node's side of a pod's interface: what pods send, and what they get from the node's
 //! network stack.
 
-use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect, macros::classifier, programs::TcContext};
+use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::bpf_redirect, macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{
-    Address, Direction, Endpoint, ForwardTo, Hook, IpcacheEntry, NodeNumber, PolicyEntry, Reason, Step,
-    TracePoint, identity,
+    Address, Direction, ForwardTo, Hook, IpcacheEntry, NodeNumber, Proxy, Reason, Step, TracePoint, identity,
 };
 use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, Scope, Translated, icmp_error::IcmpError, identity::is_allocated, packet::protocol,
@@ -13,7 +12,7 @@ use landbridge_bpf_verdict::{
 use crate::config::{is_chained, is_direct, overlay_interface, overlay_port, to_underlay};
 use crate::hooks::external_services::decrement_ttl;
 use crate::hooks::host::protected_node;
-use crate::hooks::proxy::FROM_PROXY;
+use crate::hooks::proxy::{NEEDS_PROXY, mark_towards_pod, route_from_pod};
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
 use crate::packet::fragments::{is_copy, is_held};
@@ -30,7 +29,7 @@ use crate::packet::tunnel::TUNNEL_KEY_SET;
 use crate::packet::tunnel::{node_underlay, set_tunnel_key, tunnel_mtu};
 use crate::services::nat::{Client, has_lost_backend, is_for_service, reverse_dnat};
 use crate::state::metrics::count;
-use crate::state::proxy::{Inspection, inspect, proxy_interface};
+use crate::state::proxy::{named_peer, proxy_interface};
 use crate::state::tables::{
     endpoint, has_tunnel, ipcache_entry, is_error_of_tunnelled, opaque_zero, sender_entry,
 };
@@ -83,7 +82,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     }
     flow.translated = if is_translated { Translated::FOR_POD } else { Translated::NOT };
     // An odd generation is never cached: the packet that arrives next still has the service's address.
-    let mut generation = generation() | u32::from(is_translated);
+    let generation = generation() | u32::from(is_translated);
     let sender = match endpoint(&flow.source) {
         Some(sender) if sender.interface == interface(ctx) => sender,
         _ if !is_translated && interface(ctx) == proxy_interface() => {
@@ -113,18 +112,20 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     if !is_translated {
         trace_arrival(ctx, &flow, TracePoint::FromEndpoint, OUT, identities);
     }
-    let Inspection { peer, mark: proxy_mark } = inspect(sender, &mut flow, destination.identity);
+    let peer = named_peer(sender, &raw mut flow, destination.identity) as u32;
     let status = match check_endpoint(ctx, sender, OUT, &mut flow, peer) {
         // The connection needs an alias.
         Err(Reason::CONNECTION_CONFLICT) if !is_translated => return tail_call(ctx, Step::PodDnat, OUT),
         status => status.or_drop(OUT)?,
     };
-    if needs_proxy(ctx.skb.skb, proxy_mark, status.0.into()) != 0 {
-        TailCallArgs { peer: proxy_mark, status }.write(ctx);
+    let routed = route_from_pod(ctx.skb.skb, sender, &raw const flow, peer, status.0.into());
+    let status = ConntrackStatus(routed as u8);
+    if routed & NEEDS_PROXY != 0 {
+        let is_reply = status.contains(ConntrackStatus::REPLY);
+        let mark = if is_reply { Proxy::INGRESS } else { Proxy::mark(OUT, destination.identity) };
+        TailCallArgs { peer: mark, status: ConntrackStatus::default() }.write(ctx);
         return tail_call(ctx, Step::ToProxy, OUT);
     }
-    // With an entry for the proxy's packets, those of the pod could bypass it.
-    generation |= proxy_mark / u32::from(PolicyEntry::PROXY) & 1;
     if status.contains(ConntrackStatus::TRANSLATED) {
         // The pod is the backend of an external client, which expects the service's address.
         TailCallArgs { peer: sender.identity, status }.write(ctx);
@@ -134,7 +135,13 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         count(Reason::FORWARDED, OUT, ctx.len());
         let ingress_status = check_endpoint(ctx, receiver, IN, &mut flow, sender.identity).or_drop(IN)?;
         if !is_translated && is_ttl_expired(&flow) {
-            return Ok(drop_with_error(ctx, &flow, sender, IcmpError::TimeExceeded, Reason::TTL_EXCEEDED));
+            return Ok(drop_with_error(
+                ctx,
+                &flow,
+                sender.interface,
+                IcmpError::TimeExceeded,
+                Reason::TTL_EXCEEDED,
+            ));
         }
         let is_service_reply = ingress_status.needs_reply_step();
         if is_service_reply || flow.is_hairpin() {
@@ -167,7 +174,9 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         mtu = tunnel_mtu(node, &flow);
         if !is_translated && mtu != 0 && is_too_big(ctx, &flow, mtu) {
             let error = IcmpError::PacketTooBig(mtu as u16);
-            return Ok(drop_with_error(ctx, &flow, sender, error, Reason::FRAGMENTATION_NEEDED));
+            let origin =
+                if status.contains(ConntrackStatus::PROXIED) { proxy_interface() } else { sender.interface };
+            return Ok(drop_with_error(ctx, &flow, origin, error, Reason::FRAGMENTATION_NEEDED));
         }
         set_tunnel_key(ctx, &underlay, sender.identity).or_drop(OUT)?;
         ctx.set_mark(TUNNEL_KEY_SET);
@@ -203,29 +212,17 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     })
 }
 
-/// Whether a packet of a pod has to go to the proxy now. Clears the mark of one that comes from there.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn needs_proxy(skb: *mut __sk_buff, proxy_mark: u32, status: u32) -> u64 {
-    let ctx = TcContext::new(skb);
-    if mark(&ctx) == FROM_PROXY {
-        ctx.set_mark(0);
-        return 0;
-    }
-    u64::from(proxy_mark != 0 && !ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY))
-}
-
-/// Drops a packet of a pod and sends the pod an ICMP error.
+/// Drops a packet of a pod, and sends an ICMP error to the interface that it came from.
 #[inline(always)]
 pub fn drop_with_error(
     ctx: &TcContext,
     flow: &Flow,
-    sender: &Endpoint,
+    interface: u32,
     error: IcmpError,
     reason: Reason,
 ) -> i32 {
     if reply_with_error(ctx, flow, error, reason, Direction::Egress) {
-        redirect_to_pod(sender.interface)
+        redirect_to_pod(interface)
     } else {
         DROP
     }
@@ -281,8 +278,10 @@ fn ingress(ctx: &TcContext) -> Outcome {
     trace_arrival(ctx, &flow, point, IN, (peer, receiver.identity));
     let status = check_endpoint(ctx, receiver, IN, &mut flow, peer).or_drop(IN)?;
     if status.contains(ConntrackStatus::PROXIED) {
-        TailCallArgs { peer, status }.write(ctx);
-        return tail_call(ctx, Step::ToProxy, IN);
+        // A program at an egress hook cannot redirect to the other end of a veth pair. `from_proxy` does that.
+        ctx.set_mark(mark_towards_pod(peer, status));
+        // SAFETY: the helper takes two numbers.
+        return Ok(unsafe { bpf_redirect(proxy_interface(), BPF_F_INGRESS.into()) } as i32);
     }
     if status.contains(ConntrackStatus::TRANSLATED) {
         reverse_dnat(ctx, &mut flow, receiver).or_drop(IN)?;

@@ -61,7 +61,13 @@ fn dnat(ctx: &TcContext) -> Outcome {
     trace_arrival(ctx, &flow, TracePoint::FromEndpoint, OUT, (sender.identity, identity::UNKNOWN));
     // ICMP errors quote the packet as the pod sent it, so they must be sent before the translation.
     if is_ttl_expired(&flow) {
-        return Ok(drop_with_error(ctx, &flow, sender, IcmpError::TimeExceeded, Reason::TTL_EXCEEDED));
+        return Ok(drop_with_error(
+            ctx,
+            &flow,
+            sender.interface,
+            IcmpError::TimeExceeded,
+            Reason::TTL_EXCEEDED,
+        ));
     }
     let mut receiver = ServiceFlow::default();
     let has_receiver = match find_backend(ctx, &mut flow, Client::pod(sender), &mut receiver) {
@@ -75,13 +81,15 @@ fn dnat(ctx: &TcContext) -> Outcome {
     };
     let has_receiver = match has_receiver {
         Ok(has_receiver) => has_receiver,
-        Err(reason) => return Ok(drop_with_error(ctx, &flow, sender, IcmpError::PortUnreachable, reason)),
+        Err(reason) => {
+            return Ok(drop_with_error(ctx, &flow, sender.interface, IcmpError::PortUnreachable, reason));
+        }
     };
     if has_receiver {
         if let Some(error) =
             tunnel_mtu_error(ctx, &flow, ipcache_entry(&receiver.address).node).or_drop(OUT)?
         {
-            return Ok(drop_with_error(ctx, &flow, sender, error, Reason::FRAGMENTATION_NEEDED));
+            return Ok(drop_with_error(ctx, &flow, sender.interface, error, Reason::FRAGMENTATION_NEEDED));
         }
         dnat_to(ctx, &mut flow, &mut receiver).or_drop(OUT)?;
     }

@@ -1,46 +1,123 @@
 //! The way through the node's proxy. It has a network namespace of its own, behind an interface like that of a pod.
 //!
 //! ```text
-//!  pod ─► from_pod ┈► to_proxy ─► proxy ─► from_proxy ─► from_pod, with a mark ─► server
-//!  pod ◄─ from_proxy ◄─────────── proxy ◄─ to_proxy ◄┈ pod_reply ◄┈ any hook ◄─── server
+//! egress    client ─► from_pod ┈► to_proxy ─► proxy ─► from_proxy ─► from_pod, with a mark ─► server
+//!           client ◄─ from_proxy ◄─────────── proxy ◄─ to_proxy ◄┈ pod_reply ◄┈ any hook ◄─── server
+//!
+//! ingress   client ─► any hook ┈► pod_reply ┈► to_proxy ─► proxy ─► from_proxy ───────────► server
+//!           client ◄─ from_pod, with a mark ◄─ from_proxy ◄─ proxy ◄─ to_proxy ◄┈ from_pod ◄─ server
 //! ```
 //!
-//! The proxy sends with the address of the pod, from the pod's interface. So it gets no further than the pod's rules for layers
-//! 3 and 4, and the server's policy sees the pod. It can send a pod only replies to its own connections.
+//! - The proxy opens a second connection, with the address of the client and a port of its own. Both are tracked at the pod, and
+//!   are [marked](landbridge_bpf_maps::ConnectionEntry::PROXIED), so that their packets find the proxy.
+//! - It sends from the pod's interface. So it gets no further than the pod's rules for layers 3 and 4, and the server's policy sees
+//!   the client. It can connect only to pods with ingress rules for layer 7, or whose policies allow the address.
+//! - Between two pods of a node, a connection can pass it twice. The destination MAC address of its packets says for which side.
 
-use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::bpf_redirect, macros::classifier, programs::TcContext};
-use landbridge_bpf_maps::{Direction, Proxy, Reason, Step};
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_F_INGRESS, sk_action::SK_PASS},
+    btf_maps::SockMap,
+    helpers::bpf_redirect,
+    macros::{btf_map, classifier, sk_lookup},
+    programs::{SkLookupContext, TcContext},
+};
+use landbridge_bpf_maps::{Direction, Endpoint, Proxy, Reason, Step, TracePoint, identity};
 use landbridge_bpf_verdict::{
-    Connections, ConntrackStatus, Flow, Fragments, Scope, conntrack::to_nanoseconds, packet::protocol,
+    Connections, ConntrackStatus, Flow, Fragments, Scope,
+    conntrack::{is_syn, to_nanoseconds},
+    packet::protocol,
 };
 
+use crate::packet::events::trace;
 use crate::packet::frame::{
-    DELIVERED, DROP, Dropped, OrDrop, Outcome, deliver, finish, read_packet, redirect_to_pod, set_host_packet,
+    DROP, Dropped, OrDrop, Outcome, deliver, finish, mark, read_packet, redirect_to_pod, set_host_packet,
 };
-use crate::packet::policy::check_endpoint;
+use crate::packet::policy::{check_endpoint, check_endpoint_global, to_status};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
+use crate::state::connections::set_proxied;
 use crate::state::metrics::count;
-use crate::state::proxy::{is_proxy_alive, proxy_interface, take_from_budget};
+use crate::state::proxy::{
+    apply_proxy_rules, has_proxy_rules, is_proxy_alive, proxy_interface, take_from_budget,
+};
 use crate::state::tables::{Maps, endpoint, identity_of};
 
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;
 
-/// Mark of a request that has been through the proxy. A pod cannot set it: its interface clears marks.
-pub const FROM_PROXY: u32 = 0x4c42_0005;
+/// Mark of a packet that has been through the proxy. A pod cannot set it: its interface clears marks.
+const FROM_PROXY: u32 = 0x4c42_0005;
+/// See [`route_from_pod`].
+pub const NEEDS_PROXY: u64 = 1 << 8;
 
-/// Hands a packet to the proxy. For a request, [`TailCallArgs::peer`] is its mark.
+/// The socket that accepts all TCP connections of the proxy. It is not pinned: each program has its own map.
+#[btf_map]
+static PROXY_LISTENER: SockMap<1> = SockMap::new();
+
+/// Hook in the namespace of the proxy: one socket accepts connections to all addresses and ports.
+#[sk_lookup]
+pub fn to_listener(ctx: SkLookupContext) -> u32 {
+    // For UDP it fails, and the kernel searches as usual.
+    let _ = PROXY_LISTENER.redirect_sk_lookup(&ctx, 0, 0);
+    SK_PASS
+}
+
+/// Hands a packet to the proxy. Its arguments are those of a packet to a pod, or else [`TailCallArgs::peer`] is its mark.
 #[classifier]
 pub fn to_proxy(ctx: TcContext) -> i32 {
-    let outcome = enter(&ctx);
+    let TailCallArgs { peer, status } = TailCallArgs::read(&ctx);
+    let outcome = if status.contains(ConntrackStatus::PROXIED) {
+        enter(&ctx, mark_towards_pod(peer, status), IN)
+    } else {
+        enter(&ctx, peer, OUT)
+    };
     finish(&ctx, outcome)
 }
 
-/// Packets from the proxy.
+/// Packets from the proxy, which have no mark, and those that `to_pod` has for it.
 #[classifier]
 pub fn from_proxy(ctx: TcContext) -> i32 {
-    let outcome = leave(&ctx);
+    let outcome = match mark(&ctx) {
+        0 => leave(&ctx),
+        mark => enter(&ctx, mark, IN),
+    };
     finish(&ctx, outcome)
+}
+
+/// Returns the mark of a packet that the proxy gets instead of a pod.
+#[inline(always)]
+pub fn mark_towards_pod(peer: u32, status: ConntrackStatus) -> u32 {
+    if status.contains(ConntrackStatus::REPLY) { Proxy::EGRESS } else { Proxy::mark(IN, peer) }
+}
+
+/// Returns the status of an allowed packet at a pod's interface, with [`NEEDS_PROXY`] if it has to go there now. Clears the mark of
+/// one that comes from there.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn route_from_pod(
+    skb: *mut __sk_buff,
+    sender: *const Endpoint,
+    flow: *const Flow,
+    peer: u32,
+    status: u32,
+) -> u64 {
+    const PROXIED: u64 = ConntrackStatus::PROXIED.0 as u64;
+    const REPLY: u64 = ConntrackStatus::REPLY.0 as u64;
+    let (ctx, mut status) = (TcContext::new(skb), u64::from(status));
+    // SAFETY: null or valid, see `tables`.
+    let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_ref()) }) else { return status };
+    if mark(&ctx) == FROM_PROXY {
+        ctx.set_mark(0);
+        if status & (REPLY | PROXIED) == 0 {
+            set_proxied(flow, sender.tag().into(), OUT as u32);
+        }
+        return status | PROXIED;
+    }
+    if flow.protocol != protocol::TCP {
+        // The proxy may have used the same port before.
+        status &= !PROXIED;
+    }
+    let status = apply_proxy_rules(sender, flow, peer, OUT as u32, status << 8) >> 8;
+    status | (status & PROXIED) * (NEEDS_PROXY / PROXIED)
 }
 
 #[inline(always)]
@@ -50,28 +127,30 @@ fn set_destination(ctx: &TcContext, mac: [u8; 6]) -> Result<(), Reason> {
 }
 
 #[inline(always)]
-fn enter(ctx: &TcContext) -> Outcome {
-    let TailCallArgs { peer: mark, status } = TailCallArgs::read(ctx);
-    if status.contains(ConntrackStatus::PROXIED) {
-        set_destination(ctx, Proxy::MAC).or_drop(IN)?;
-        // Not directly to the other end, which a program at an egress hook cannot do.
-        ctx.set_mark(DELIVERED);
-        // SAFETY: the helper takes two numbers.
-        return Ok(unsafe { bpf_redirect(proxy_interface(), 0) } as i32);
+fn enter(ctx: &TcContext, mark: u32, direction: Direction) -> Outcome {
+    match enter_global(ctx.skb.skb, mark, direction as u32) {
+        0 => Ok(redirect_to_pod(proxy_interface())),
+        reason => Err(Dropped { reason: Reason(reason as u8), direction }),
     }
-    let mut flow = Flow::default();
-    read_packet(ctx, &mut flow).or_drop(OUT)?;
+}
+
+/// Prepares a packet for the proxy. Returns a drop reason, or 0.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -> u64 {
+    let (ctx, mut flow) = (TcContext::new(skb), Flow::default());
+    if let Err(reason) = read_packet(&ctx, &mut flow) {
+        return reason.0.into();
+    }
     if !is_proxy_alive(&flow) {
-        return Err(Dropped { reason: Reason::NO_PROXY, direction: OUT });
+        return Reason::NO_PROXY.0.into();
     }
-    if flow.protocol == protocol::UDP
-        && endpoint(&flow.source).is_some_and(|sender| !take_from_budget(sender, &flow))
-    {
-        return Err(Dropped { reason: Reason::RATE_LIMITED, direction: OUT });
+    let is_query = direction == OUT as u32 && flow.protocol == protocol::UDP;
+    if is_query && endpoint(&flow.source).is_some_and(|sender| !take_from_budget(sender, &flow)) {
+        return Reason::RATE_LIMITED.0.into();
     }
-    set_destination(ctx, Proxy::MAC).or_drop(OUT)?;
     ctx.set_mark(mark);
-    Ok(redirect_to_pod(proxy_interface()))
+    set_destination(&ctx, Proxy::MAC).map_or_else(|reason| reason.0.into(), |()| 0)
 }
 
 #[inline(always)]
@@ -82,10 +161,14 @@ fn leave(ctx: &TcContext) -> Outcome {
     }
     // Only replies are known by now. A later fragment of a request overtakes its first one here.
     let has_ports = Maps.fill_in_ports(&mut flow).is_ok();
-    let now = to_nanoseconds(flow.time);
-    if let Some(client) = endpoint(&flow.destination)
+    let (sender, receiver) = (endpoint(&flow.source), endpoint(&flow.destination));
+    if ctx.load::<u8>(5) == Ok(Proxy::INGRESS_MAC[5]) {
+        if !sender.is_some_and(|server| is_reply_at(&raw const flow, server.tag().into(), OUT as u32) != 0) {
+            return to_server(ctx, &mut flow, receiver);
+        }
+    } else if let Some(client) = receiver
         && has_ports
-        && Maps.has_connection(&flow.replied_connection(IN, client.tag()), now)
+        && is_reply_at(&raw const flow, client.tag().into(), IN as u32) != 0
     {
         let peer = identity_of(&flow.source);
         let status = check_endpoint(ctx, client, IN, &mut flow, peer).or_drop(IN)?;
@@ -96,11 +179,38 @@ fn leave(ctx: &TcContext) -> Outcome {
         count(Reason::FORWARDED, IN, ctx.len());
         return deliver(ctx, &flow, client).or_drop(IN);
     }
-    let Some(client) = endpoint(&flow.source) else {
-        return Err(Dropped { reason: Reason::INVALID_SOURCE, direction: OUT });
-    };
-    set_destination(ctx, client.host_mac).or_drop(OUT)?;
+    let Some(sender) = sender else { return Err(Dropped { reason: Reason::INVALID_SOURCE, direction: OUT }) };
+    set_destination(ctx, sender.host_mac).or_drop(OUT)?;
     ctx.set_mark(FROM_PROXY);
     // SAFETY: the helper takes two numbers.
-    Ok(unsafe { bpf_redirect(client.interface, BPF_F_INGRESS.into()) } as i32)
+    Ok(unsafe { bpf_redirect(sender.interface, BPF_F_INGRESS.into()) } as i32)
+}
+
+/// Whether a packet that a pod sees in a [`Direction`] is a reply.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_reply_at(flow: *const Flow, tag: u32, direction: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let direction = if direction == IN as u32 { IN } else { OUT };
+    Maps.has_connection(&flow.replied_connection(direction, tag as u16), to_nanoseconds(flow.time)).into()
+}
+
+/// Delivers a packet of the proxy's own connection to a pod. The policies have checked those of the client.
+#[inline(always)]
+fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Outcome {
+    let Some(server) = server.filter(|_| flow.protocol == protocol::TCP) else {
+        return Err(Dropped { reason: Reason::UNKNOWN_TARGET, direction: IN });
+    };
+    let client = identity_of(&flow.source);
+    // Only the tunnel header had the identity that they have allowed. The node is always allowed.
+    let peer = if has_proxy_rules(server, IN as u32) || !is_syn(flow) { identity::HOST } else { client };
+    let status = to_status(check_endpoint_global(server, 1, flow, peer)).or_drop(IN)?;
+    if !status.contains(ConntrackStatus::PROXIED) {
+        set_proxied(flow, server.tag().into(), IN as u32);
+    }
+    let action = deliver(ctx, flow, server).or_drop(IN)?;
+    count(Reason::FORWARDED, IN, ctx.len());
+    trace(ctx, flow, TracePoint::ToEndpoint, IN, (client, server.identity), status);
+    Ok(action)
 }

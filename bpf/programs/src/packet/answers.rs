@@ -1,7 +1,7 @@
 //! What the answers of backends mean for [handshakes](landbridge_bpf_verdict::handshake) and for limits of connections.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
-use landbridge_bpf_maps::{BackendKey, Handshake, MAX_TRIES, Reason, ServiceFlow, ServiceFlowKey};
+use landbridge_bpf_maps::{BackendKey, Handshake, MAX_TRIES, Proxy, Reason, ServiceFlow, ServiceFlowKey};
 use landbridge_bpf_verdict::{
     ConntrackStatus, Flow, ServiceFlows,
     handshake::{Event, is_control_packet, is_whole_syn, syn_sequence},
@@ -75,7 +75,10 @@ pub extern "C" fn after_check_global(
     }
     // After the client's FIN, the backend may still send.
     let closing = if ingress != 0 { tcp::FIN | tcp::RST } else { tcp::RST };
-    if flow.tcp_flags & closing != 0 && status.contains(ConntrackStatus::UPDATED) {
+    // The proxy's own connection has taken no place.
+    let client_port = u16::from_be_bytes(if ingress != 0 { flow.destination_port } else { flow.source_port });
+    let is_of_proxy = status.contains(ConntrackStatus::PROXIED) && client_port >= Proxy::FIRST_PORT;
+    if flow.tcp_flags & closing != 0 && status.contains(ConntrackStatus::UPDATED) && !is_of_proxy {
         give_back_global(flow, ingress);
     }
     if ingress != 0 && is_withheld(skb, flow, tag, status) {

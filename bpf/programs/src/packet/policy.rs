@@ -11,7 +11,7 @@ use landbridge_bpf_verdict::{ConntrackStatus, Flow, admit, conntrack::to_nanosec
 use crate::config::cluster_shift;
 use crate::packet::answers::after_check;
 use crate::packet::events;
-use crate::state::proxy::mark_reply_to_proxy;
+use crate::state::proxy::apply_proxy_rules;
 use crate::state::tables::{Maps, to_result};
 
 /// Checks whether an endpoint may send or receive a packet, and fills in the ports of a later fragment.
@@ -29,7 +29,8 @@ pub fn check_endpoint(
 ) -> Result<ConntrackStatus, Reason> {
     let is_ingress = matches!(direction, Direction::Ingress);
     let number = check_and_report(ctx, endpoint, is_ingress, flow, peer);
-    let number = if is_ingress { mark_reply_to_proxy(endpoint, flow, peer, number) } else { number };
+    let number =
+        if is_ingress { apply_proxy_rules(endpoint, flow, peer, direction as u32, number) } else { number };
     to_status(after_check(ctx, flow, endpoint.tag(), is_ingress, number))
 }
 
@@ -105,7 +106,7 @@ fn direction_of(ingress: u32) -> Direction {
 
 /// Converts the result of [`check_endpoint_global`].
 #[inline(always)]
-fn to_status(number: u64) -> Result<ConntrackStatus, Reason> {
+pub fn to_status(number: u64) -> Result<ConntrackStatus, Reason> {
     to_result(number & 0xff).map(|()| ConntrackStatus((number >> 8) as u8))
 }
 

@@ -9,8 +9,8 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Address, CONNECTIONS_PER_GROUP, Connection, ConnectionGroup, ConnectionKey, Direction, Endpoint,
-    FragmentKey, FragmentPorts, LruMap, Reason,
+    Address, CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey, Direction,
+    Endpoint, FragmentKey, FragmentPorts, LruMap, Reason,
 };
 use landbridge_bpf_verdict::{
     Connections, ConntrackStatus, Flow, Fragment, Fragments,
@@ -53,6 +53,14 @@ impl Slots {
     fn pointer(&self, slot: usize) -> *mut u64 {
         // SAFETY: `slot` is below the number of slots in a group.
         unsafe { self.states.add(slot) }
+    }
+
+    /// Returns [`Connection::flags`].
+    #[inline(always)]
+    fn flags(&self, slot: usize) -> u32 {
+        CONNECTIONS
+            .get((self.first + slot as u64) as u32)
+            .map_or(0, |connection| connection.flags & ConnectionEntry::PROXIED)
     }
 }
 
@@ -200,7 +208,10 @@ impl Group for Slots {
             word += 1;
         }
         // SAFETY: as above.
-        unsafe { (&raw mut (*connection).peer).write_volatile(peer) };
+        unsafe {
+            (&raw mut (*connection).peer).write_volatile(peer);
+            (&raw mut (*connection).flags).write_volatile(0);
+        }
     }
 
     #[inline(always)]
@@ -359,7 +370,7 @@ pub extern "C" fn connection_flags_global(found: u64, now: u64) -> u64 {
     let Some(found) = Found::of(found) else { return UNKNOWN };
     let Some((slots, slot)) = found.slot() else { return UNKNOWN };
     match connection_table::read_slot(&slots, slot, found.fingerprint) {
-        Some(entry) if is_alive(&entry, now) => u64::from(visible_flags(&entry, now)),
+        Some(entry) if is_alive(&entry, now) => u64::from(visible_flags(&entry, now) | slots.flags(slot)),
         _ => UNKNOWN,
     }
 }
@@ -411,7 +422,7 @@ pub extern "C" fn update_connection_global(found: u64, protocol: u32, flags: u32
     let Some(found) = Found::of(found) else { return UNKNOWN };
     let Some((slots, slot)) = found.slot() else { return UNKNOWN };
     match connection_table::update(&slots, slot, found.fingerprint, lifetimes, flags, now) {
-        Some(updated) => u64::from(updated.status().0),
+        Some(updated) => u64::from(u32::from(updated.status().0) | slots.flags(slot)),
         None => UNKNOWN,
     }
 }
@@ -446,6 +457,23 @@ pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
     }
     let Some((slots, slot)) = Found::of(located).and_then(|found| found.slot()) else { return 0 };
     CONNECTIONS.get((slots.first + slot as u64) as u32).map_or(0, |connection| connection.peer.into())
+}
+
+/// Sets [`ConnectionEntry::PROXIED`] for the connection that a packet has opened at an endpoint.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn set_proxied(flow: *const Flow, tag: u32, direction: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let key = ConnectionKey { direction: direction as u8, ..flow.connection(Direction::Egress, tag as u16) };
+    let Some((slots, slot)) = Found::of(locate_connection(&key)).and_then(|found| found.slot()) else {
+        return 0;
+    };
+    if let Some(connection) = CONNECTIONS.get_ptr_mut((slots.first + slot as u64) as u32) {
+        // SAFETY: the kernel keeps the entry while the program runs.
+        unsafe { (&raw mut (*connection).flags).write_volatile(ConnectionEntry::PROXIED) };
+    }
+    0
 }
 
 /// No such connection; flags are smaller.

@@ -1,4 +1,4 @@
-//! The maps that the proxy writes, and what they mean for the egress rules of a pod.
+//! The maps that the proxy writes, and what they mean for the rules of a pod.
 //!
 //! - The selectors of an address count only if no other rule matches, so that rules that deny win.
 //! - A connection remembers its selector. It outlives the TTL of its address, but not the rule.
@@ -9,13 +9,16 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Direction, Endpoint, KeyForms, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, PolicyEntry,
-    PolicySet, PolicyVerdict, Proxy, ProxyBudget, identity,
+    Direction, Endpoint, KeyForms, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, PolicySet,
+    Proxy, ProxyBudget, identity,
 };
-use landbridge_bpf_verdict::{ConntrackStatus, Flow, Fragments, PolicyQuery, conntrack::is_syn};
+use landbridge_bpf_verdict::{
+    ConntrackStatus, Decision, Flow, Fragments, PolicyQuery, conntrack::is_syn, packet::protocol,
+    policy::takes_proxy,
+};
 
 use crate::config::cluster_shift;
-use crate::state::connections::peer_of_connection;
+use crate::state::connections::{peer_of_connection, set_proxied};
 use crate::state::tables::{Maps, matching_global};
 
 #[btf_map]
@@ -30,9 +33,7 @@ static NAMED_ADDRESSES: HashMap<
     { BPF_F_NO_PREALLOC as usize },
 > = HashMap::new();
 
-const ALLOW: u64 = PolicyVerdict::Allow as u64;
-const DENY: u64 = PolicyVerdict::Deny as u64;
-const TO_PROXY: u64 = PolicyEntry::PROXY as u64;
+const OUT: u32 = Direction::Egress as u32;
 
 /// Returns the index of the interface to the proxy, or 0.
 #[inline(always)]
@@ -60,67 +61,71 @@ pub fn take_from_budget(sender: &Endpoint, flow: &Flow) -> bool {
     budget.datagrams <= ProxyBudget::DATAGRAMS
 }
 
-/// What the rules for DNS and for names say about a packet that a pod sends.
-pub struct Inspection {
-    /// The peer for the policy check: its identity, or the selector that allows the packet.
-    pub peer: u32,
-    /// The mark for the proxy; 0 if the packet does not go there.
-    pub mark: u32,
-}
-
-/// `peer` is the identity of the destination.
-#[inline(always)]
-pub fn inspect(sender: &Endpoint, flow: &mut Flow, peer: u32) -> Inspection {
-    let number = inspect_global(sender, flow, peer);
-    Inspection { peer: number as u32, mark: (number >> 32) as u32 }
-}
-
-/// See [`inspect`].
+/// Returns the peer for the policy check of a packet that a pod sends: the selector that allows it, or else `peer`, the identity
+/// of its destination.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn inspect_global(sender: *const Endpoint, flow: *mut Flow, peer: u32) -> u64 {
-    const FORMS: u16 = KeyForms::NAMES.0 | KeyForms::PROXY.0;
+pub extern "C" fn named_peer(sender: *const Endpoint, flow: *mut Flow, peer: u32) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the flow.
     let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_mut()) }) else {
         return peer.into();
     };
-    let has_rules = sender.egress != PolicySet::NOT_ENFORCED && sender.egress_unused_forms.0 & FORMS != FORMS;
-    if !has_rules || Maps.fill_in_ports(flow).is_err() {
+    let has_names =
+        sender.egress != PolicySet::NOT_ENFORCED && !sender.egress_unused_forms.has(KeyForms::NAMES);
+    let is_outside = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
+    if !has_names
+        || !is_outside
+        || Maps.fill_in_ports(flow).is_err()
+        || verdicts_of(sender, flow, peer, OUT) != 0
+    {
         return peer.into();
     }
-    let verdicts = egress_verdicts(sender, flow, peer, Direction::Egress as u32);
-    if verdicts == 0 && (peer == identity::WORLD || peer >= identity::FIRST_LOCAL) {
-        let selector = allowing_selector(sender, flow);
-        return if selector == 0 { peer.into() } else { selector };
+    match allowing_selector(sender, flow) {
+        0 => peer.into(),
+        selector => selector,
     }
-    let may_bypass = verdicts & ALLOW != 0 || sender.flags & Endpoint::AUDIT != 0;
-    let is_proxied = verdicts & (TO_PROXY | DENY) == TO_PROXY && (!may_bypass || is_proxy_alive(flow));
-    if is_proxied { verdicts << 32 | u64::from(peer) } else { peer.into() }
 }
 
-/// Returns the verdicts of a pod's egress rules for a packet that it sends, or for the request to a reply that it gets.
+/// Returns the verdicts of a pod's rules for a packet. `direction` is a [`Direction`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn egress_verdicts(pod: *const Endpoint, flow: *const Flow, peer: u32, direction: u32) -> u64 {
+pub extern "C" fn verdicts_of(pod: *const Endpoint, flow: *const Flow, peer: u32, direction: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let (Some(pod), Some(flow)) = (unsafe { (pod.as_ref(), flow.as_ref()) }) else { return 0 };
+    let (set, unused_forms) = rules_of(pod, direction);
     let mut query = PolicyQuery {
-        set: pod.egress,
+        set,
         peer,
         shift: cluster_shift(),
         protocol: flow.policy_protocol,
-        port: if direction == Direction::Egress as u32 { flow.policy_port } else { flow.source_port },
+        port: flow.policy_port,
         port_prefixes: pod.port_prefixes,
-        unused_forms: pod.egress_unused_forms,
+        unused_forms,
     };
     matching_global(&raw mut query, flow, direction)
+}
+
+#[inline(always)]
+fn rules_of(pod: &Endpoint, direction: u32) -> (PolicySet, KeyForms) {
+    if direction == OUT {
+        (pod.egress, pod.egress_unused_forms)
+    } else {
+        (pod.ingress, pod.ingress_unused_forms)
+    }
+}
+
+/// Whether a pod has rules for layer 7 in a direction.
+#[inline(always)]
+pub fn has_proxy_rules(pod: &Endpoint, direction: u32) -> bool {
+    let (set, unused_forms) = rules_of(pod, direction);
+    !unused_forms.has(KeyForms::PROXY) && set != PolicySet::NOT_ENFORCED
 }
 
 /// Whether a number is that of a selector whose rules allow a packet.
 #[inline(always)]
 fn allows(sender: &Endpoint, flow: &Flow, selector: u32) -> bool {
     selector >= identity::FIRST_NAME
-        && egress_verdicts(sender, flow, selector, Direction::Egress as u32) == ALLOW
+        && Decision::of(verdicts_of(sender, flow, selector, OUT) as u8) == Decision::Allow
 }
 
 /// Returns the selector that allows a packet to an address outside, or 0.
@@ -144,24 +149,39 @@ pub extern "C" fn allowing_selector(sender: *const Endpoint, flow: *const Flow) 
     if allows(sender, flow, selector as u32) { selector } else { 0 }
 }
 
-/// Adds [`ConntrackStatus::PROXIED`] to the result of the check of a packet to a pod, if it is a reply to the proxy. `checked` has
-/// the status in its second byte.
+/// Adds [`ConntrackStatus::PROXIED`] to the result of the check of a packet at a pod, if its rules need the proxy. `checked` is a
+/// drop reason, or has the status in its second byte.
+///
+/// A TCP connection stays with the proxy, whatever later rules say. One that has bypassed it gets a reset from there.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn mark_reply_to_proxy(
-    receiver: *const Endpoint,
+pub extern "C" fn apply_proxy_rules(
+    pod: *const Endpoint,
     flow: *const Flow,
     peer: u32,
+    direction: u32,
     checked: u64,
 ) -> u64 {
+    const DECIDED: u64 = 0xff | (ConntrackStatus::REPLY.union(ConntrackStatus::PROXIED).0 as u64) << 8;
     // SAFETY: null or valid, see `tables`.
-    let (Some(receiver), Some(flow)) = (unsafe { (receiver.as_ref(), flow.as_ref()) }) else {
+    let (Some(pod), Some(flow)) = (unsafe { (pod.as_ref(), flow.as_ref()) }) else { return checked };
+    if !has_proxy_rules(pod, direction) || checked & DECIDED != 0 || flow.is_error() || flow.is_hairpin() {
         return checked;
-    };
-    let is_for_proxy = !receiver.egress_unused_forms.has(KeyForms::PROXY)
-        && ConntrackStatus((checked >> 8) as u8).contains(ConntrackStatus::REPLY)
-        && u16::from_be_bytes(flow.destination_port) >= Proxy::FIRST_PORT
-        && egress_verdicts(receiver, flow, peer, Direction::Ingress as u32) & TO_PROXY != 0
-        && is_proxy_alive(flow);
-    if is_for_proxy { checked | u64::from(ConntrackStatus::PROXIED.0) << 8 } else { checked }
+    }
+    if direction != OUT && peer == identity::HOST {
+        return checked;
+    }
+    let verdicts = verdicts_of(pod, flow, peer, direction) as u8;
+    let is_tcp = flow.protocol == protocol::TCP;
+    if !takes_proxy(
+        verdicts,
+        pod.flags & Endpoint::AUDIT != 0,
+        (!is_tcp || is_syn(flow)) && is_proxy_alive(flow),
+    ) {
+        return checked;
+    }
+    if is_tcp {
+        set_proxied(flow, pod.tag().into(), direction);
+    }
+    checked | u64::from(ConntrackStatus::PROXIED.0) << 8
 }

@@ -305,8 +305,28 @@ struct LoadBalancer {
 #[serde(deny_unknown_fields)]
 struct Hubble {
     enabled: bool,
+    redact: Redact,
     relay: HubbleRelay,
     ui: HubbleUi,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Redact {
+    http: RedactHttp,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct RedactHttp {
+    url_query: bool,
+    headers: RedactHeaders,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RedactHeaders {
+    allow: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]

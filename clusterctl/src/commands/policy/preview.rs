@@ -91,8 +91,10 @@ fn listing(responses: &Responses<PreviewResponse>) -> anyhow::Result<Listing> {
     );
     for (cluster, response) in &responses.clusters {
         for change in &response.changes {
-            let Change { effect, direction, client, server, port, query, policies, connections } = change;
+            let Change { effect, direction, client, server, port, query, request, policies, connections } =
+                change;
             let port = if query.is_empty() { port.clone() } else { format!("{port} query for {query}") };
+            let port = if request.is_empty() { port } else { format!("{port} {request}") };
             let cells = [
                 effect,
                 client,

@@ -5,6 +5,8 @@ mod direct_peers;
 mod dns_pattern;
 mod external_access;
 mod failover;
+mod kafka_api;
+mod layer7;
 mod load_balancing;
 mod pod;
 mod policy;
@@ -16,6 +18,8 @@ pub use direct_peers::{Addresses, DirectPeer};
 pub use dns_pattern::{DnsPattern, InvalidDnsPattern};
 pub use external_access::{ExternalAccess, NodePortRange, TrafficPolicy};
 pub use failover::{Failover, PassiveHealth, stopped_fault_key};
+pub use kafka_api::KafkaApi;
+pub use layer7::{HeaderMatch, HttpRule, KafkaRole, KafkaRule, Layer7Rules, Mismatch};
 pub use load_balancing::{BalanceAlgorithm, LoadBalancing};
 pub use pod::{HostPort, LocalPod, RateLimits};
 pub use policy::{

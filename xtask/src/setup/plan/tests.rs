@@ -67,6 +67,7 @@ fn after(mut facts: Facts, plan: &Plan) -> Facts {
             }
             Step::InstallRustNightly => facts.rustc = Some(KernelRustc { llvm_major: Some(22) }),
             Step::InstallBpfLinker { .. } => facts.has_bpf_linker = true,
+            Step::InstallLayer7 => facts.present.push(Extra::Layer7),
             Step::InstallNextest => facts.present.push(Extra::Tests),
             Step::UnpackLinux(linux, _) => facts.present.push(Extra::Guest(*linux)),
             Step::BuildKubernetes { .. } => facts.present.push(Extra::Kubernetes),

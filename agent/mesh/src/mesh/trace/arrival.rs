@@ -6,11 +6,17 @@ use landbridge_bpf_maps::{Direction, Reason, identity};
 
 use super::first_packet::{identity_of, service_at};
 use super::{Arrival, FirstPacket, LiveMaps, Named, Step, StepKind};
-use crate::Mesh;
+use crate::{Mesh, Request};
 
 impl Mesh {
     /// Follows a connection from its arrival at this node to the pod.
-    pub fn arrive(&self, maps: &impl LiveMaps, packet: &FirstPacket, arrival: Arrival) -> Vec<Step> {
+    pub fn arrive(
+        &self,
+        maps: &impl LiveMaps,
+        packet: &FirstPacket,
+        arrival: Arrival,
+        request: Option<&Request>,
+    ) -> Vec<Step> {
         let (packet, mut steps) = (&to_host_port(maps, self.ports, *packet), Vec::new());
         let FirstPacket { source, destination, .. } = *packet;
         let names = self.address_names(&[IpAddr::from(source)].into());
@@ -46,6 +52,11 @@ impl Mesh {
                 Step::failed(StepKind::Ingress, Some(Reason::UNKNOWN_TARGET), text, advice)
             }
         });
+        steps.extend(
+            endpoint.and_then(|endpoint| {
+                self.proxy_step((&endpoint, Direction::Ingress), packet, sender, request)
+            }),
+        );
         steps
     }
 

@@ -127,6 +127,12 @@ impl Mesh {
                     );
                 }
                 way.steps.push(step);
+                way.steps.extend(self.proxy_step(
+                    (&endpoint, Direction::Egress),
+                    &way.packet,
+                    peer,
+                    question.request.as_ref(),
+                ));
             }
         }
         if question.sender == Sender::Node && route != Ok(Route::SameNode) {

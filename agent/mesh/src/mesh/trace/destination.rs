@@ -207,7 +207,7 @@ impl Mesh {
     }
 
     /// Number of identity bits below the cluster ID.
-    pub(super) const fn identity_bits(&self) -> u32 {
+    pub(crate) const fn identity_bits(&self) -> u32 {
         self.local.id.max_clusters().local_bits()
     }
 

@@ -7,26 +7,18 @@ use prost::decode_length_delimiter;
 use super::InvalidFilter;
 
 /// Filters for data that the flows do not have.
-const UNSUPPORTED: [(u32, &str); 8] = [
-    (9, "HTTP status"),
-    (21, "HTTP method"),
-    (22, "HTTP path"),
-    (28, "trace ID"),
-    (31, "HTTP URL"),
-    (32, "HTTP headers"),
-    (34, "translated source address"),
-    (39, "IP trace ID"),
-];
+const UNSUPPORTED: [(u32, &str); 3] =
+    [(28, "trace ID"), (34, "translated source address"), (39, "IP trace ID")];
 /// Highest number of a field that is supported, apart from [`EXPERIMENTAL`].
 const LAST: u32 = 40;
 const EXPERIMENTAL: u32 = 999;
-/// Its values are regular expressions.
-const DNS_QUERY: u32 = 18;
+/// Their values are regular expressions: DNS query, HTTP path and URL.
+const REGEXES: [u32; 3] = [18, 22, 31];
 /// One CEL expression counts as this many values.
 const VALUES_PER_EXPRESSION: usize = 60;
 
 /// Fields with messages, and how many fields these have.
-const NESTED: [(u32, u32); 6] = [(6, 3), (23, 9), (26, 2), (27, 2), (35, 2), (EXPERIMENTAL, 1)];
+const NESTED: [(u32, u32); 7] = [(6, 3), (23, 9), (26, 2), (27, 2), (32, 2), (35, 2), (EXPERIMENTAL, 1)];
 
 /// Returns the number of values in the filter. Each part of a label selector is one.
 ///
@@ -36,7 +28,7 @@ pub(super) fn check(filter: &[u8]) -> Result<usize, InvalidFilter> {
     let mut values = 0;
     for (number, content) in fields(filter).ok_or(InvalidFilter::Malformed)? {
         values += content.split(|byte| *byte == b',').count();
-        values += if number == DNS_QUERY { VALUES_PER_EXPRESSION / 4 } else { 0 };
+        values += if REGEXES.contains(&number) { VALUES_PER_EXPRESSION / 4 } else { 0 };
         if let Some((_, name)) = UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == number) {
             return Err(InvalidFilter::Unsupported(name));
         }

@@ -160,7 +160,7 @@ fn filters_that_cannot_be_evaluated_are_refused() {
     };
     // Field 41 with the text "x", field 9 likewise, field 6 with an unknown field 4, and a text that is too short.
     assert!(error(&[0xca, 0x02, 1, b'x']).contains("field number 41"));
-    assert!(error(&[0x4a, 1, b'x']).contains("have no HTTP status"));
+    assert!(error(&[0x4a, 1, b'x']).contains("HTTP status"));
     assert!(error(&[0x32, 2, 0x20, 1]).contains("field number 4"));
     assert!(error(&[0x32, 2, 0x20]).contains("not a valid message"));
     for (filter, expected) in [
@@ -169,7 +169,6 @@ fn filters_that_cannot_be_evaluated_are_refused() {
             "IP address \"10.0.0.0/33\"",
         ),
         (FlowFilter { source_port: vec!["http".into()], ..FlowFilter::default() }, "port \"http\""),
-        (FlowFilter { protocol: vec!["http".into()], ..FlowFilter::default() }, "no layer 7 protocol"),
         (FlowFilter { protocol: vec!["xyz".into()], ..FlowFilter::default() }, "use tcp, udp"),
         (FlowFilter { source_label: vec!["a=b=c".into()], ..FlowFilter::default() }, "label selector"),
         (FlowFilter { source_label: vec!["a in (b".into()], ..FlowFilter::default() }, "label selector"),

@@ -1,30 +1,40 @@
 //! Parses ports in policy rules.
 
 use std::num::NonZeroU16;
+use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use landbridge_kvstore_schema::{DnsRule, PolicyPort, Protocol};
+use landbridge_kvstore_schema::{DnsRule, PolicyPort, PortName, Protocol};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::names::names;
+use super::requests;
 use crate::objects::fields::end_port as end_port_of;
 use crate::objects::policy::part::{RulePort, parse};
 use crate::objects::{FieldError, FieldPath, Warnings};
 
 #[derive(Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct PortRule {
     ports: Vec<PortProtocol>,
-    rules: Option<Layer7Rules>,
+    rules: Option<Rules>,
+    #[schemars(with = "Option<Vec<String>>")]
+    server_names: Option<Vec<Value>>,
 }
 
-#[derive(Deserialize, schemars::JsonSchema)]
+#[derive(Default, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Layer7Rules {
+struct Rules {
     #[serde(default)]
     #[schemars(with = "Vec<super::names::NameSelector>")]
     dns: Vec<Value>,
+    #[serde(default)]
+    #[schemars(with = "Vec<requests::Http>")]
+    http: Vec<Value>,
+    #[serde(default)]
+    #[schemars(with = "Vec<requests::Kafka>")]
+    kafka: Vec<Value>,
 }
 
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -36,23 +46,44 @@ struct PortProtocol {
     protocol: Option<String>,
 }
 
-/// Reads an element of `toPorts`. `allows_egress`: it is in a rule that may have `rules.dns`.
+/// Reads an element of `toPorts`.
 pub(super) fn ports(
     path: &FieldPath,
     rule: &Value,
-    allows_egress: bool,
+    (is_egress, deny): (bool, bool),
     warnings: &mut Warnings,
 ) -> Result<Vec<RulePort>, FieldError> {
-    let PortRule { ports, rules } = parse(path, rule)?;
+    let PortRule { ports, rules, server_names } = parse(path, rule)?;
     let of_ports = path.field("ports");
     if ports.is_empty() {
         return Err(of_ports.error("the list is empty, add a port or omit toPorts"));
     }
     let ports = ports.iter().enumerate().map(|(at, declared)| declared.read(&of_ports.index(at)));
     let ports: Vec<RulePort> = ports.collect::<Result<_, _>>()?;
-    let Some(Layer7Rules { dns }) = rules.filter(|rules| !rules.dns.is_empty()) else { return Ok(ports) };
-    let path = path.field("rules").field("dns");
-    if !allows_egress {
+    let (Rules { dns, http, kafka }, of_rules) = (rules.unwrap_or_default(), path.field("rules"));
+    let lists: [(_, _, Option<requests::Reader>); 4] = [
+        (of_rules.field("dns"), dns, None),
+        (of_rules.field("http"), http, Some(requests::http)),
+        (of_rules.field("kafka"), kafka, Some(requests::kafka)),
+        (path.field("serverNames"), server_names.unwrap_or_default(), Some(requests::server_names)),
+    ];
+    let mut lists = lists.into_iter().filter(|(_, list, _)| !list.is_empty());
+    let Some((path, list, read)) = lists.next() else { return Ok(ports) };
+    if let Some((other, ..)) = lists.next() {
+        return Err(
+            other.error("use only one of rules.dns, rules.http, rules.kafka and serverNames for these ports")
+        );
+    }
+    if let Some(read) = read {
+        if deny {
+            return Err(path.error("requests cannot be denied, use a rule that allows the others"));
+        }
+        let advice = || of_ports.error("rules for requests need ports other than 0, with TCP or ANY");
+        let ports =
+            ports.into_iter().map(|port| for_tcp(port).ok_or_else(advice)).collect::<Result<_, _>>()?;
+        return Ok(vec![RulePort::Requests(ports, Arc::new(read(&path, &list, warnings)?))]);
+    }
+    if !is_egress || deny {
         return Err(path.error("rules for DNS belong into egress"));
     }
     let single = |port: RulePort| match port {
@@ -64,7 +95,21 @@ pub(super) fn ports(
         _ => Err(of_ports.error("rules for DNS need single ports by number, with UDP, TCP or ANY")),
     };
     let ports = ports.into_iter().map(single).collect::<Result<_, _>>()?;
-    Ok(vec![RulePort::Dns(DnsRule { ports, names: names(&path, &dns, warnings).into_iter().collect() })])
+    Ok(vec![RulePort::Dns(DnsRule { ports, names: names(&path, &list, warnings).into_iter().collect() })])
+}
+
+/// Returns the TCP part of a port. The other protocols of `ANY` stay closed, because nothing could check them.
+fn for_tcp(port: RulePort) -> Option<RulePort> {
+    let protocol = Protocol::Tcp;
+    match port {
+        RulePort::Numbers(
+            port @ PolicyPort { protocol: Protocol::Tcp | Protocol::Any, port: Some(_), .. },
+        ) => Some(RulePort::Numbers(PolicyPort { protocol, ..port })),
+        RulePort::Name(PortName { protocol: Protocol::Tcp | Protocol::Any, name }) => {
+            Some(RulePort::Name(PortName { protocol, name }))
+        }
+        _ => None,
+    }
 }
 
 impl PortProtocol {

@@ -9,12 +9,14 @@ use std::fmt;
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::landbridge::{LandbridgeRecord, folder, is_default, namespaced_key};
 use crate::{
-    Area, DnsPattern, IpPrefix, KeyPrefix, Labels, LandbridgeKey, NamespacedName, ObjectName, Protocol,
+    Area, DnsPattern, IpPrefix, KeyPrefix, Labels, LandbridgeKey, Layer7Rules, NamespacedName, ObjectName,
+    Protocol,
 };
 
 const FOLDER: &str = "policies";
@@ -30,9 +32,9 @@ const HOST_LABEL: (&str, &str) = ("reserved", "host");
 pub struct Policy {
     /// The pods that the policy applies to, or the [nodes](Selector::of_nodes).
     pub subject: Selector,
-    #[serde(default)]
+    #[serde(default, with = "stored")]
     pub ingress: Option<Vec<PolicyRule>>,
-    #[serde(default)]
+    #[serde(default, with = "stored")]
     pub egress: Option<Vec<PolicyRule>>,
     /// The ingress rules only add to other policies: without another one, what no rule denies is allowed.
     ///
@@ -84,9 +86,55 @@ pub struct PolicyRule {
     /// Further ports, at which the peers may get only some queries. Only in egress rules that allow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsRule>,
+    /// The rule allows only these requests, over TCP. In a record, it is then inside of a rule that allows nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub layer7: Option<Arc<Layer7Rules>>,
     /// Further peers, which depend on other objects. The apiserver replaces them before it publishes the rule.
     #[serde(skip)]
     pub references: Vec<PeerReference>,
+}
+
+/// Hides rules with [`PolicyRule::layer7`] from agents of earlier versions, which would allow all requests.
+mod stored {
+    use std::borrow::Cow;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::PolicyRule;
+
+    #[derive(Serialize, Deserialize)]
+    struct Rule<'a> {
+        #[serde(flatten)]
+        plain: Cow<'a, PolicyRule>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        proxied: Option<Cow<'a, PolicyRule>>,
+    }
+
+    #[expect(clippy::ref_option, reason = "serde passes the field")]
+    pub(super) fn serialize<S: Serializer>(
+        rules: &Option<Vec<PolicyRule>>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let nothing =
+            PolicyRule { peers: Some(Vec::new()), ports: Some(Vec::new()), ..PolicyRule::default() };
+        let stored = rules.as_ref().map(|rules| {
+            let stored = rules.iter().map(|rule| match rule.layer7 {
+                Some(_) => Rule { plain: Cow::Borrowed(&nothing), proxied: Some(Cow::Borrowed(rule)) },
+                None => Rule { plain: Cow::Borrowed(rule), proxied: None },
+            });
+            stored.collect::<Vec<_>>()
+        });
+        stored.serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Vec<PolicyRule>>, D::Error> {
+        let stored = Option::<Vec<Rule<'_>>>::deserialize(deserializer)?;
+        Ok(stored.map(|rules| {
+            rules.into_iter().map(|rule| rule.proxied.unwrap_or(rule.plain).into_owned()).collect()
+        }))
+    }
 }
 
 /// Peers that a rule selects through other objects of its cluster.

@@ -1,10 +1,10 @@
 //! Returns free heap memory to the kernel.
 //!
-//! A pass that computes all maps needs a second copy of them for a moment. glibc would keep this memory, once for each thread
-//! that ever made such a pass. With other C libraries, these functions do nothing.
+//! A pass that computes all maps, or a burst of connections, needs much memory for a moment. glibc would keep it, once for each
+//! thread. With other C libraries, these functions do nothing.
 
 /// Makes glibc release large allocations, and the free end of each thread's heap, as soon as they are freed.
-pub(crate) fn configure() {
+pub fn configure() {
     #[cfg(target_env = "gnu")]
     for parameter in [glibc::M_MMAP_THRESHOLD, glibc::M_TRIM_THRESHOLD] {
         // By default, the limits grow with the largest allocation, to up to 32 and 64 MiB.
@@ -13,7 +13,7 @@ pub(crate) fn configure() {
 }
 
 /// Releases the free pages between allocations.
-pub(crate) fn trim() {
+pub fn trim() {
     #[cfg(target_env = "gnu")]
     glibc::malloc_trim(0);
 }

@@ -1,0 +1,91 @@
+//! The verdict of the proxy on a request.
+
+use landbridge_bpf_maps::{Direction, Endpoint, Reason, identity};
+use landbridge_kvstore_schema::Layer7Rules;
+
+use super::{FirstPacket, Obstacle, Step, StepKind};
+use crate::{Mesh, PolicyLookup, Request, RequestTarget, RuleList};
+
+/// Rules that a step lists.
+const MAX_LISTED: usize = 5;
+
+impl Mesh {
+    /// Checks the rules for layer 7 of a pod whose policies allow a connection. `None` if they have none for it.
+    pub(super) fn proxy_step(
+        &self,
+        (endpoint, direction): (&Endpoint, Direction),
+        packet: &FirstPacket,
+        peer: u32,
+        request: Option<&Request>,
+    ) -> Option<Step> {
+        let (set, pod, peer_address) = match direction {
+            Direction::Ingress if peer == identity::HOST => return None,
+            Direction::Ingress => (endpoint.ingress, packet.destination, packet.source),
+            Direction::Egress => (endpoint.egress, packet.source, packet.destination),
+        };
+        let lookup = PolicyLookup {
+            pod,
+            direction,
+            peer,
+            peer_address,
+            protocol: packet.protocol,
+            port: packet.port.to_be_bytes(),
+        };
+        let set = self.proxy_rules.rule_sets.get(&set.0)?;
+        let allowed = set.find(&lookup, &[], self.identity_bits())?;
+        let lists: Vec<&RuleList> =
+            allowed.lists.iter().map(|at| &set.lists[*at]).filter(|list| list.record.is_some()).collect();
+        lists.first()?;
+        let passed = |text| Some(Step::passed(StepKind::Proxy, text));
+        if allowed.everything {
+            return passed(
+                "the proxy only reports requests, because another rule allows the whole port".to_owned(),
+            );
+        }
+        let mut rules: Vec<String> = lists.iter().flat_map(|list| describe(&list.rules)).collect();
+        if rules.len() > MAX_LISTED {
+            let more = rules.drain(MAX_LISTED..).count();
+            rules.push(format!("{more} more"));
+        }
+        let rules =
+            if rules.is_empty() { "nothing".to_owned() } else { format!("only: {}", rules.join("; ")) };
+        let Some(request) = request else { return passed(format!("the proxy allows {rules}")) };
+        if let Some((policy, rule)) =
+            lists.iter().find_map(|list| list.policy().zip(request.allowed_by(&list.rules)))
+        {
+            return passed(format!("{request} is allowed by {policy}: {rule}"));
+        }
+        if endpoint.flags & Endpoint::AUDIT != 0 {
+            return passed(format!("no rule allows {request}, but audit mode lets it through"));
+        }
+        let advice = match request {
+            Request::Http { target, .. } if RequestTarget::new(target).is_none() => {
+                "change the path: it is invalid or ambiguous, so that no rule can allow it".to_owned()
+            }
+            _ if !lists.iter().any(|list| matches!(*list.rules, Layer7Rules::Http(_))) => {
+                "use the protocol of these rules, or add an element with rules.http to toPorts".to_owned()
+            }
+            _ => format!(
+                "add it to rules.http in cluster {}; a path has to match as a whole, with the query",
+                self.local.cluster
+            ),
+        };
+        let obstacle = Obstacle {
+            reason: Some(Reason::POLICY_DENIED),
+            policies: lists.iter().filter_map(|list| list.policy()).collect(),
+            advice,
+            ..Obstacle::default()
+        };
+        let text = format!("no rule allows {request}. The proxy allows {rules}");
+        Some(Step { kind: StepKind::Proxy, text, obstacle: Some(obstacle) })
+    }
+}
+
+fn describe(rules: &Layer7Rules) -> Vec<String> {
+    match rules {
+        Layer7Rules::Http(rules) => rules.iter().map(ToString::to_string).collect(),
+        Layer7Rules::Kafka(rules) => rules.iter().map(|rule| format!("Kafka with {rule}")).collect(),
+        Layer7Rules::ServerNames(names) => names.iter().map(|name| format!("TLS for {name}")).collect(),
+        Layer7Rules::Dns(_) => Vec::new(),
+    }
+}

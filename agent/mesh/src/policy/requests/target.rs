@@ -1,0 +1,132 @@
+//! The normal form of the target of an HTTP request (RFC 3986, section 6.2.2), so that rules and server see the same path.
+
+use std::borrow::Cow;
+
+/// The path and the query of a request.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RequestTarget<'a> {
+    /// Without needless escapes, dot segments and double slashes. The query stays as it is. The server gets this one.
+    pub normal: Cow<'a, str>,
+    /// Some servers take `%2F`, `%5C` and `\` for a slash. If the path has one, the rules must also allow this form.
+    pub decoded: Option<String>,
+}
+
+impl<'a> RequestTarget<'a> {
+    /// Returns `None` if servers may disagree about the folder that the path leads to, or it is invalid.
+    pub fn new(target: &'a str) -> Option<Self> {
+        let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
+        let bytes = path.as_bytes();
+        let is_plain = |(at, byte): (usize, &u8)| match byte {
+            b'%' | b'\\' => false,
+            b'/' => !matches!(bytes.get(at + 1), Some(b'/' | b'.')),
+            _ => true,
+        };
+        if !path.starts_with('/') && target != "*" {
+            return None;
+        }
+        if bytes.iter().enumerate().all(is_plain) {
+            return Some(Self { normal: target.into(), decoded: None });
+        }
+        let normal = without_dots(&unescaped(path)?);
+        let decoded = ["%2F", "%2f", "%5C", "%5c", "\\"]
+            .iter()
+            .fold(normal.clone(), |path, slash| path.replace(slash, "/"));
+        // Java's servers remove parameters first, so that `..;x` leads upwards. Others decode twice.
+        let is_dots = |segment: &str| {
+            let segment =
+                segment.to_ascii_lowercase().replace("%252e", ".").replace("%3b", ";").replace("%252f", ";");
+            matches!(segment.split(';').next(), Some("." | ".."))
+        };
+        if decoded.split('/').any(is_dots) {
+            return None;
+        }
+        let decoded = (decoded != normal).then(|| without_dots(&decoded) + query);
+        Some(Self { normal: (normal + query).into(), decoded })
+    }
+}
+
+/// Decodes letters, digits and `-._~`. `None` for an invalid escape, and for NUL.
+fn unescaped(path: &str) -> Option<String> {
+    let mut parts = path.split('%');
+    let mut plain = parts.next()?.to_owned();
+    for part in parts {
+        let digits = part.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
+        let byte = u8::from_str_radix(digits, 16).ok().filter(|byte| *byte != 0)?;
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            plain.push(byte.into());
+        } else {
+            plain.extend(["%", digits]);
+        }
+        plain.push_str(&part[2..]);
+    }
+    Some(plain)
+}
+
+/// Removes dot segments, and then empty ones, in the order of Envoy.
+fn without_dots(path: &str) -> String {
+    let mut segments = Vec::new();
+    for segment in path.split('/').skip(1) {
+        match segment {
+            "." => {}
+            ".." => drop(segments.pop()),
+            _ => segments.push(segment),
+        }
+    }
+    let mut plain: String = segments
+        .into_iter()
+        .filter(|segment| !segment.is_empty())
+        .flat_map(|segment| ["/", segment])
+        .collect();
+    if plain.is_empty() || matches!(path.rsplit('/').next(), Some("" | "." | "..")) {
+        plain.push('/');
+    }
+    plain
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn paths_have_one_form() {
+        for (target, expected) in [
+            ("/a/b?x=//../%zz", Some("/a/b?x=//../%zz")),
+            ("/public/../admin", Some("/admin")),
+            ("/public/%2e%2E/admin?x", Some("/admin?x")),
+            ("//a///b/./", Some("/a/b/")),
+            ("/../..", Some("/")),
+            ("/%61%20/.well-known", Some("/a%20/.well-known")),
+            ("*", Some("*")),
+            ("/public/..%2Fadmin", None),
+            ("/public\\..\\admin", None),
+            ("/public/..;/admin", None),
+            ("/public/%252e%252e/admin", None),
+            ("/a%00", None),
+            ("/a%+1", None),
+            ("/a%", None),
+            ("a", None),
+        ] {
+            assert_eq!(
+                RequestTarget::new(target).map(|target| target.normal).as_deref(),
+                expected,
+                "{target}"
+            );
+        }
+        let both = RequestTarget::new("/projects/a%2Fb?x").unwrap();
+        assert_eq!((&*both.normal, both.decoded.as_deref()), ("/projects/a%2Fb?x", Some("/projects/a/b?x")));
+    }
+
+    proptest! {
+        #[test]
+        fn the_normal_form_is_final(target in r"/([/.a;?%\\é]|\.\.|%2[eEfF5]|%5c|%61|2e){0,12}") {
+            let Some(first) = RequestTarget::new(&target) else { return Ok(()) };
+            for form in [Some(&*first.normal), first.decoded.as_deref()].into_iter().flatten() {
+                let path = form.split('?').next().unwrap();
+                prop_assert!(!path.contains("//") && !path.split('/').any(|segment| [".", ".."].contains(&segment)));
+            }
+            prop_assert_eq!(RequestTarget::new(&first.normal).map(|again| again.normal.into_owned()), Some(first.normal.to_string()));
+        }
+    }
+}

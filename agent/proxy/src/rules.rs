@@ -1,0 +1,250 @@
+//! The rules of all pods, and what they allow on a connection. Pure.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+use landbridge_agent_mesh::{HttpMatcher, PolicyLookup, ProxiedPod, ProxyRuleSet, RuleList};
+use landbridge_bpf_maps::Direction;
+use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
+use landbridge_kvstore_schema::{DnsPattern, HttpRule, KafkaRule, Layer7Rules};
+use serde::{Deserialize, Serialize};
+
+use crate::control::Settings;
+use crate::sockets::Intercepted;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Verdict {
+    Allowed,
+    Denied,
+    /// No rule allows the request, but the pod is in audit mode.
+    Audited,
+}
+
+/// One version of the rules.
+#[derive(Debug, Default)]
+pub(crate) struct Rules {
+    pub(crate) settings: Settings,
+    /// The lists of each rule set.
+    lists: BTreeMap<u32, Vec<Arc<List>>>,
+    /// New rules arrive before the maps have them. Until then, the programs send the packets that these have needed.
+    before: Option<Box<Self>>,
+}
+
+/// A list of rules, compiled at its first use.
+#[derive(Debug)]
+pub(crate) struct List {
+    pub(crate) source: RuleList,
+    http: OnceLock<HttpMatcher>,
+    names: OnceLock<Patterns<()>>,
+}
+
+/// What the rules of a pod allow on a connection. By default, nothing.
+#[derive(Debug, Default)]
+pub(crate) struct Access {
+    /// The port is open for the peer, and the proxy only reports.
+    pub(crate) allows_all: bool,
+    pub(crate) is_audited: bool,
+    pub(crate) lists: Vec<Arc<List>>,
+}
+
+/// Patterns by their [suffix](DnsPattern::suffix), so that a name is compared with few of them.
+#[derive(Debug)]
+pub(crate) struct Patterns<T>(HashMap<String, Vec<(DnsPattern, T)>>);
+
+impl Rules {
+    /// Returns the next version. Lists that have not changed stay compiled.
+    pub(crate) fn followed_by(&self, settings: Settings) -> Self {
+        let mut known: BTreeMap<_, _> =
+            self.lists.values().flatten().map(|list| (&list.source, Arc::clone(list))).collect();
+        let lists = settings.rules.rule_sets.iter().map(|(id, set)| {
+            let lists = set.lists.iter().map(|source| {
+                let new = || {
+                    Arc::new(List { source: source.clone(), http: OnceLock::new(), names: OnceLock::new() })
+                };
+                Arc::clone(known.entry(source).or_insert_with(new))
+            });
+            (*id, lists.collect())
+        });
+        let lists = lists.collect();
+        let before = if settings.rules == self.settings.rules { self.before.as_deref() } else { Some(self) };
+        let before = before.map(|before| Self {
+            settings: before.settings.clone(),
+            lists: before.lists.clone(),
+            before: None,
+        });
+        Self { settings, lists, before: before.map(Box::new) }
+    }
+
+    /// Returns a pod with its egress rules, if these have any for layer 7.
+    pub(crate) fn egress_of(&self, pod: IpAddr) -> Option<(&ProxiedPod, &ProxyRuleSet)> {
+        let pod = self.settings.rules.pods.get(&pod)?;
+        Some((pod, self.settings.rules.rule_sets.get(&pod.egress)?))
+    }
+
+    /// Returns what a new connection or a datagram may carry. `selectors` are those that match a name of the server.
+    pub(crate) fn for_new(&self, packet: &Intercepted, selectors: &[u32]) -> Access {
+        let earlier = || self.before.as_ref()?.find(packet, selectors);
+        self.find(packet, selectors).or_else(earlier).unwrap_or_default()
+    }
+
+    /// Returns what a connection may carry from now on. `None` if that stays as it was.
+    pub(crate) fn for_open(&self, packet: &Intercepted, selectors: &[u32]) -> Option<Access> {
+        // The programs check each of its packets.
+        let without_rules =
+            || self.settings.are_in_maps.then(|| Access { allows_all: true, ..Access::default() });
+        self.find(packet, selectors).or_else(without_rules)
+    }
+
+    /// `None` if the pod has no rules for layer 7 at the port.
+    fn find(&self, packet: &Intercepted, selectors: &[u32]) -> Option<Access> {
+        let rules = &self.settings.rules;
+        let pod = rules.pods.get(&packet.pod())?;
+        let (direction, set, other) = if packet.is_ingress {
+            (Direction::Ingress, pod.ingress, packet.client)
+        } else {
+            (Direction::Egress, pod.egress, packet.server)
+        };
+        let lookup = PolicyLookup {
+            pod: packet.pod().into(),
+            direction,
+            peer: packet.peer,
+            peer_address: other.ip().into(),
+            protocol: if packet.is_tcp { TCP } else { UDP },
+            port: packet.server.port().to_be_bytes(),
+        };
+        let (allowed, lists) = (
+            rules.rule_sets.get(&set)?.find(&lookup, selectors, rules.identity_bits)?,
+            self.lists.get(&set)?,
+        );
+        let lists = allowed.lists.into_iter().filter_map(|at| lists.get(at).cloned()).collect();
+        Some(Access { allows_all: allowed.everything, is_audited: pod.is_audited, lists })
+    }
+}
+
+impl Access {
+    /// Returns the verdict on a request that a rule matches, or none.
+    pub(crate) const fn verdict(&self, is_matched: bool) -> Verdict {
+        match (is_matched || self.allows_all, self.is_audited) {
+            (true, _) => Verdict::Allowed,
+            (false, true) => Verdict::Audited,
+            (false, false) => Verdict::Denied,
+        }
+    }
+
+    /// Whether the proxy denies anything.
+    pub(crate) const fn is_enforced(&self) -> bool {
+        !self.allows_all && !self.is_audited
+    }
+
+    pub(crate) fn has(&self, is_wanted: impl Fn(&Layer7Rules) -> bool) -> bool {
+        self.lists.iter().any(|list| is_wanted(&list.source.rules))
+    }
+}
+
+impl List {
+    pub(crate) fn http(&self) -> Option<(&[HttpRule], &HttpMatcher)> {
+        let Layer7Rules::Http(rules) = &*self.source.rules else { return None };
+        Some((rules, self.http.get_or_init(|| HttpMatcher::new(rules))))
+    }
+
+    pub(crate) fn kafka(&self) -> &[KafkaRule] {
+        if let Layer7Rules::Kafka(rules) = &*self.source.rules { rules } else { &[] }
+    }
+
+    /// Returns the pattern that allows a DNS query for a name.
+    pub(crate) fn query_pattern<'a>(&'a self, name: &'a str) -> Option<&'a DnsPattern> {
+        let Layer7Rules::Dns(names) = &*self.source.rules else { return None };
+        self.pattern(names, name)
+    }
+
+    /// Likewise for the name of a TLS server.
+    pub(crate) fn server_pattern<'a>(&'a self, name: &'a str) -> Option<&'a DnsPattern> {
+        let Layer7Rules::ServerNames(names) = &*self.source.rules else { return None };
+        self.pattern(names, name)
+    }
+
+    fn pattern<'a>(
+        &'a self,
+        all: impl IntoIterator<Item = &'a DnsPattern>,
+        name: &'a str,
+    ) -> Option<&'a DnsPattern> {
+        let patterns = self.names.get_or_init(|| Patterns::new(all.into_iter().map(|one| (one.clone(), ()))));
+        patterns.matching(name).next().map(|(pattern, ())| pattern)
+    }
+}
+
+impl<T> Patterns<T> {
+    pub(crate) fn new(patterns: impl IntoIterator<Item = (DnsPattern, T)>) -> Self {
+        let mut all = Self(HashMap::new());
+        for (pattern, value) in patterns {
+            all.0.entry(pattern.suffix().to_owned()).or_default().push((pattern, value));
+        }
+        all
+    }
+
+    pub(crate) fn matching<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a (DnsPattern, T)> {
+        let shorter = |suffix: &&'a str| {
+            (!suffix.is_empty()).then(|| suffix.split_once('.').map_or("", |(_, rest)| rest))
+        };
+        let candidates =
+            std::iter::successors(Some(name), shorter).filter_map(|suffix| self.0.get(suffix)).flatten();
+        candidates.filter(|(pattern, _)| pattern.matches(name))
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const FRIEND: u32 = 70_000;
+
+    /// Rules for TCP port 80 of a server, with one list for the identity [`FRIEND`].
+    fn settings(list: Option<&Value>, are_in_maps: bool) -> Settings {
+        let set = json!({
+            "lists": [{"record": "shop/web", "rules": list}], "ports": [[6, {"start": 80, "end": 80}]], "selectors": {},
+            "entries": [[[FRIEND, [0, 80], 6, 0, 16], 4, [0]]], "blocks": {}, "portPrefixes": 0, "unusedForms": 0,
+        });
+        let pods = json!({"10.0.0.2": {"tag": 1, "ingress": 7, "egress": 0, "isAudited": false}});
+        let rules = json!({"pods": pods, "ruleSets": {"7": set}, "identityBits": 16});
+        let rules = list.map(|_| serde_json::from_value(rules).unwrap()).unwrap_or_default();
+        Settings { rules, are_in_maps, ..Settings::default() }
+    }
+
+    fn packet(peer: u32) -> Intercepted {
+        let [client, server] = ["10.0.0.1:999", "10.0.0.2:80"].map(|address| address.parse().unwrap());
+        Intercepted { client, server, is_tcp: true, is_ingress: true, peer }
+    }
+
+    pub(crate) fn access(list: &Value) -> Access {
+        Rules::default().followed_by(settings(Some(list), true)).for_new(&packet(FRIEND), &[])
+    }
+
+    #[test]
+    fn removed_rules_open_a_connection_only_when_the_maps_decide() {
+        let first = Rules::default().followed_by(settings(Some(&json!({"http": [{}]})), true));
+        assert_eq!([FRIEND, FRIEND + 1].map(|peer| first.for_new(&packet(peer), &[]).lists.len()), [1, 0]);
+        let announced = first.followed_by(settings(None, false));
+        assert!(announced.for_open(&packet(FRIEND), &[]).is_none());
+        let written = announced.followed_by(settings(None, true));
+        assert!(written.for_open(&packet(FRIEND), &[]).unwrap().allows_all);
+        // One that waits in the backlog has the earlier rules, and one of an unknown pod has none.
+        assert_eq!(written.for_new(&packet(FRIEND), &[]).lists.len(), 1);
+        assert!(
+            Rules::default().followed_by(settings(None, true)).for_new(&packet(FRIEND), &[]).is_enforced()
+        );
+    }
+
+    #[test]
+    fn names_match_by_their_suffix() {
+        let access = access(&json!({"dns": ["x.io", "**.local", "*.y.io", "y.*"]}));
+        let names = ["x.io", "a.b.local", "a.y.io", "y.net", "a.x.io", ""];
+        assert_eq!(
+            names.map(|name| access.lists[0].query_pattern(name).is_some()),
+            [true, true, true, true, false, false]
+        );
+        assert_eq!(access.lists[0].server_pattern("x.io"), None);
+    }
+}

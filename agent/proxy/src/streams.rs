@@ -1,0 +1,280 @@
+//! Connections with rules for HTTP, TLS or Kafka.
+//!
+//! ```text
+//! main thread: Streams::admit ─► worker thread: the first bytes ─┬─► http
+//!                                                                ├─► kafka
+//!                                                                ├─► tls ───────────────┐
+//!                                                                └─► nothing to check ──┴─► tunnel
+//! ```
+//!
+//! - Each connection of a client has its own connection to the server, and both end together.
+//! - Each request is checked with the rules of its time. A tunnel ends when they no longer allow it.
+//! - Each client has a quota, and so has each pod with ingress rules.
+
+mod events;
+mod http;
+mod kafka;
+mod quota;
+mod tls;
+
+use std::io;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use landbridge_kvstore_schema::Layer7Rules;
+use socket2::SockRef;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional_with_sizes};
+use tokio::net::TcpStream;
+use tokio::runtime::{self, Handle};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tracing::debug;
+
+pub use events::{Details, HttpDetails, KafkaDetails, Outcome, RequestCount, RequestEvent, StreamEvents};
+
+use self::events::Recorder;
+use self::quota::{Quotas, Share};
+use crate::rules::{Access, Rules};
+use crate::sockets::Intercepted;
+
+/// Longest wait for the first request. After it, the timeouts of the server apply.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
+/// Enough to tell the protocols apart.
+const FIRST_BYTES: usize = 4;
+/// Size of the first read, and of the buffer for each direction of a tunnel.
+const BUFFER_BYTES: usize = 16 << 10;
+/// The memory of fewer connections stays with the allocator.
+const BURST: usize = 64;
+
+/// The worker threads. Dropping this closes their connections.
+pub(crate) struct Streams {
+    workers: Vec<(Handle, JoinHandle<()>)>,
+    next_worker: usize,
+    stop: CancellationToken,
+    rules: watch::Sender<Arc<Rules>>,
+    quotas: Quotas,
+    open: TaskTracker,
+    /// Since memory was last released.
+    most_open: usize,
+    draining: CancellationToken,
+    recorder: Arc<Mutex<Recorder>>,
+}
+
+/// A connection of a client.
+pub(crate) struct Connection {
+    packet: Intercepted,
+    /// The `toFQDNs` selectors that match a name of the server.
+    selectors: Vec<u32>,
+    /// The rules, and what the last version that was seen allows.
+    rules: Mutex<(watch::Receiver<Arc<Rules>>, Arc<Access>)>,
+    share: Share,
+    draining: CancellationToken,
+    recorder: Arc<Mutex<Recorder>>,
+    _open: TaskTrackerToken,
+}
+
+impl Streams {
+    pub(crate) fn start(threads: NonZeroUsize) -> io::Result<Self> {
+        let stop = CancellationToken::new();
+        let workers = (0..threads.get()).map(|number| {
+            let (runtime, stop) =
+                (runtime::Builder::new_current_thread().enable_all().build()?, stop.clone());
+            let handle = runtime.handle().clone();
+            Ok((
+                handle,
+                thread::Builder::new()
+                    .name(format!("worker-{number}"))
+                    .spawn(move || runtime.block_on(stop.cancelled()))?,
+            ))
+        });
+        Ok(Self {
+            workers: workers.collect::<io::Result<_>>()?,
+            next_worker: 0,
+            stop,
+            rules: watch::Sender::default(),
+            quotas: Quotas::default(),
+            open: TaskTracker::new(),
+            most_open: 0,
+            draining: CancellationToken::new(),
+            recorder: Arc::default(),
+        })
+    }
+
+    pub(crate) fn set_rules(&self, rules: &Arc<Rules>) {
+        self.rules
+            .send_if_modified(|known| !Arc::ptr_eq(&std::mem::replace(known, Arc::clone(rules)), rules));
+    }
+
+    /// Returns a new connection. `None` if its client or its server has too many.
+    pub(crate) fn admit(&mut self, packet: Intercepted, selectors: Vec<u32>) -> Option<Connection> {
+        let Some(share) = self.quotas.share(&packet) else {
+            lock(&self.recorder).refuse(packet);
+            return None;
+        };
+        self.most_open = self.most_open.max(self.open());
+        let rules = self.rules.subscribe();
+        let access = Arc::new(rules.borrow().for_new(&packet, &selectors));
+        let (draining, recorder) = (self.draining.child_token(), Arc::clone(&self.recorder));
+        Some(Connection {
+            packet,
+            selectors,
+            rules: Mutex::new((rules, access)),
+            share,
+            draining,
+            recorder,
+            _open: self.open.token(),
+        })
+    }
+
+    /// Hands a connection to the next worker.
+    pub(crate) fn serve(&mut self, connection: Connection, stream: TcpStream) {
+        let stream = stream.into_std();
+        self.next_worker = (self.next_worker + 1) % self.workers.len();
+        self.workers[self.next_worker].0.spawn(async move {
+            let Intercepted { client, server, .. } = connection.packet;
+            if let Err(error) = async { connection.serve(TcpStream::from_std(stream?)?).await }.await {
+                debug!(%error, %client, %server, "connection closed");
+            }
+        });
+    }
+
+    /// Releases the memory of connections that have ended.
+    pub(crate) fn release_memory(&mut self) {
+        self.quotas.forget_idle();
+        if self.most_open >= BURST && self.open() <= self.most_open / 4 {
+            self.most_open = self.open();
+            landbridge_daemon::heap::trim();
+        }
+    }
+
+    /// Asks clients to use new connections.
+    pub(crate) fn drain(&self) {
+        self.draining.cancel();
+    }
+
+    /// Number of connections.
+    pub(crate) fn open(&self) -> usize {
+        self.open.len()
+    }
+
+    pub(crate) fn take_events(&self) -> StreamEvents {
+        lock(&self.recorder).take()
+    }
+}
+
+impl Drop for Streams {
+    fn drop(&mut self) {
+        self.stop.cancel();
+        for (_, thread) in self.workers.drain(..) {
+            // A panic is logged.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Connection {
+    /// Returns what the present rules allow.
+    pub(crate) fn access(&self) -> Arc<Access> {
+        let (rules, access) = &mut *lock(&self.rules);
+        if rules.has_changed().unwrap_or_default()
+            && let Some(new) = rules.borrow_and_update().for_open(&self.packet, &self.selectors)
+        {
+            *access = Arc::new(new);
+        }
+        Arc::clone(access)
+    }
+
+    /// Cancelled when the proxy takes no more connections.
+    pub(crate) const fn draining(&self) -> &CancellationToken {
+        &self.draining
+    }
+
+    fn rules(&self) -> Arc<Rules> {
+        Arc::clone(&lock(&self.rules).0.borrow())
+    }
+
+    async fn serve(self, mut client: TcpStream) -> io::Result<()> {
+        let (access, mut first) = (self.access(), BytesMut::new());
+        if !access.lists.is_empty() {
+            let read = async {
+                // An idle connection needs no buffer.
+                client.readable().await?;
+                first.reserve(BUFFER_BYTES / 4);
+                while first.len() < FIRST_BYTES && client.read_buf(&mut first).await? > 0 {}
+                io::Result::Ok(())
+            };
+            timeout(FIRST_REQUEST_TIMEOUT, read).await??;
+        }
+        // A frame of Kafka begins with its length, which is less than 2^27.
+        match first.first() {
+            Some(&tls::HANDSHAKE) if access.has(|rules| matches!(rules, Layer7Rules::ServerNames(_))) => {
+                tls::serve(&self, client, first).await
+            }
+            Some(0..8) if access.has(|rules| matches!(rules, Layer7Rules::Kafka(_))) => {
+                Box::pin(kafka::serve(&self, client, first)).await
+            }
+            Some(b'A'..=b'z' | b'\r') if access.has(|rules| matches!(rules, Layer7Rules::Http(_))) => {
+                http::serve(self, client, first.freeze()).await
+            }
+            None if !access.lists.is_empty() => Ok(()),
+            byte => {
+                let details = || Details::Unknown { is_tls: byte == Some(&tls::HANDSHAKE) };
+                if !access.allows_all {
+                    self.begin(&access, None, details);
+                }
+                if access.is_enforced() {
+                    return SockRef::from(&client).set_linger(Some(Duration::ZERO));
+                }
+                self.connect_tunnel(client, first.freeze(), |access| !access.is_enforced()).await
+            }
+        }
+    }
+
+    async fn connect_tunnel(
+        &self,
+        client: TcpStream,
+        first: Bytes,
+        is_allowed: impl Fn(&Access) -> bool,
+    ) -> io::Result<()> {
+        let server = self.packet.connect().await.inspect_err(|_| reset(&client))?;
+        self.tunnel([(client, first), (server, Bytes::new())], is_allowed).await
+    }
+
+    /// Copies bytes in both directions, while the rules allow it. Each side comes with those that were read from it.
+    async fn tunnel(
+        &self,
+        sides: [(TcpStream, Bytes); 2],
+        is_allowed: impl Fn(&Access) -> bool,
+    ) -> io::Result<()> {
+        let [(mut client, of_client), (mut server, of_server)] = sides;
+        let copy = async {
+            tokio::try_join!(server.write_all(&of_client), client.write_all(&of_server))?;
+            drop((of_client, of_server));
+            copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await
+        };
+        let mut changes = lock(&self.rules).0.clone();
+        let denied = async { while is_allowed(&self.access()) && changes.changed().await.is_ok() {} };
+        let copied = tokio::select! {
+            copied = copy => copied.map(drop),
+            () = denied => Err(io::ErrorKind::PermissionDenied.into()),
+        };
+        copied.inspect_err(|_| [&client, &server].into_iter().for_each(reset))
+    }
+}
+
+/// Lets the other side see an error, instead of the regular end of the data.
+fn reset(stream: &TcpStream) {
+    // It fails only if the connection has ended.
+    let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+}
+
+/// The panic of one task must not stop the others.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,329 @@
+//! What the agent learns about requests: events for flows, and counts for metrics.
+//!
+//! Under load, events are left out, but all requests are counted.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::{Duration, Instant, SystemTime};
+
+use landbridge_agent_mesh::RuleList;
+use landbridge_kvstore_schema::{KafkaApi, NamespacedName};
+use serde::{Deserialize, Serialize};
+
+use super::{Connection, lock};
+use crate::rules::{Access, Verdict};
+use crate::sockets::Intercepted;
+
+/// Requests with events between two calls of the agent, which come ten times a second: of a pod, and of all.
+const MAX_EVENTS_OF_POD: usize = 50;
+const MAX_EVENTS: usize = 500;
+/// Different counts of a pod. Beyond that, they lose their client and their topic, and at twice as many they are lost.
+const MAX_COUNTS: usize = 1024;
+/// How often the agent gets the counts.
+const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// No events are kept once the agent has not asked for so long.
+const LEASE: Duration = Duration::from_secs(5);
+
+/// The requests since the agent has last asked.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamEvents {
+    pub events: Vec<RequestEvent>,
+    /// Number of those that found no room.
+    pub lost: u64,
+    pub counts: Vec<RequestCount>,
+}
+
+/// A request, or its response.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RequestEvent {
+    pub time: SystemTime,
+    pub connection: Intercepted,
+    /// That of the request.
+    pub verdict: Verdict,
+    /// The record of the policy that allows it; otherwise those that have rules for the connection.
+    pub policies: Vec<NamespacedName>,
+    /// The rule that allows it.
+    pub rule: Option<String>,
+    pub details: Details,
+    /// The result, and the time since the request. `None` for the request.
+    pub response: Option<(Outcome, Duration)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Details {
+    Http(HttpDetails),
+    Kafka(KafkaDetails),
+    Tls {
+        server_name: Option<String>,
+    },
+    /// The connection does not have the protocol of its rules.
+    Unknown {
+        is_tls: bool,
+    },
+    /// The connection was closed at once, because its client or its server has too many.
+    Overloaded,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct HttpDetails {
+    pub method: String,
+    pub host: String,
+    /// The path, and the query unless it is redacted.
+    pub target: String,
+    /// Such as `HTTP/1.1`.
+    pub protocol: Cow<'static, str>,
+    /// Names, and the values that are not redacted.
+    pub headers: Vec<(String, Option<String>)>,
+    /// The headers that a rule with `mismatch` has found different.
+    pub mismatches: Vec<String>,
+    /// Why no rule could allow it, such as an ambiguous path.
+    pub defect: Option<Cow<'static, str>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct KafkaDetails {
+    pub api: KafkaApi,
+    pub version: i16,
+    pub correlation_id: i32,
+    pub topic: Option<String>,
+}
+
+/// How a request has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Outcome {
+    /// Without a response, the status is 499 if the client has left, and otherwise 502.
+    Http {
+        method: Cow<'static, str>,
+        protocol: Cow<'static, str>,
+        status: u16,
+        grpc_status: Option<u8>,
+    },
+    Kafka {
+        api: KafkaApi,
+        topic: Option<String>,
+        error_code: i16,
+    },
+}
+
+/// Requests that have ended alike.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestCount {
+    /// Without the port of the client.
+    pub connection: Intercepted,
+    pub is_denied: bool,
+    pub outcome: Outcome,
+    /// Durations in microseconds, rounded by at most 3 %, each with the number of requests.
+    pub durations: Vec<(u32, u64)>,
+}
+
+/// A request that waits for its response.
+pub(super) struct Pending {
+    pub(super) verdict: Verdict,
+    since: Instant,
+    event: Option<Box<RequestEvent>>,
+}
+
+#[derive(Default)]
+pub(super) struct Recorder {
+    events: Vec<RequestEvent>,
+    lost: u64,
+    requests: usize,
+    pods: HashMap<IpAddr, PodRecords>,
+    /// When the agent has last taken the events, and the counts.
+    taken: Option<(Instant, Instant)>,
+}
+
+#[derive(Default)]
+struct PodRecords {
+    requests: usize,
+    counts: HashMap<(Intercepted, bool, Outcome), Vec<(u32, u64)>>,
+}
+
+impl Outcome {
+    /// Whether the server has failed. Errors of the client do not count, as in OpenTelemetry.
+    pub const fn is_failure(&self) -> bool {
+        match self {
+            Self::Http { status, grpc_status, .. } => {
+                *status >= 500 || matches!(grpc_status, Some(2 | 4 | 12..=15))
+            }
+            Self::Kafka { error_code, .. } => *error_code != 0,
+        }
+    }
+}
+
+impl Connection {
+    /// Notes a request. `allowing` is the rule that matches it, with its list.
+    pub(super) fn begin(
+        &self,
+        access: &Access,
+        allowing: Option<(&RuleList, &dyn Display)>,
+        details: impl FnOnce() -> Details,
+    ) -> Pending {
+        self.begin_with(access.verdict(allowing.is_some()), access, allowing, details)
+    }
+
+    pub(super) fn begin_with(
+        &self,
+        verdict: Verdict,
+        access: &Access,
+        allowing: Option<(&RuleList, &dyn Display)>,
+        details: impl FnOnce() -> Details,
+    ) -> Pending {
+        let since = Instant::now();
+        if !lock(&self.recorder).take_room(self.packet.pod(), verdict, since) {
+            return Pending { verdict, since, event: None };
+        }
+        let policies = match allowing {
+            Some((list, _)) => Vec::from_iter(list.record.clone()),
+            None if verdict == Verdict::Allowed => Vec::new(),
+            None => access.lists.iter().filter_map(|list| list.source.record.clone()).collect(),
+        };
+        let (time, rule) = (SystemTime::now(), allowing.map(|(_, rule)| rule.to_string()));
+        let event = RequestEvent {
+            time,
+            connection: self.packet,
+            verdict,
+            policies,
+            rule,
+            details: details(),
+            response: None,
+        };
+        lock(&self.recorder).push(event.clone());
+        Pending { verdict, since, event: Some(Box::new(event)) }
+    }
+
+    /// Notes the end of a request.
+    pub(super) fn end(&self, Pending { verdict, since, event }: Pending, outcome: Outcome) {
+        let (duration, mut recorder) = (since.elapsed(), lock(&self.recorder));
+        if let Some(event) = event {
+            recorder.push(RequestEvent {
+                time: SystemTime::now(),
+                response: Some((outcome.clone(), duration)),
+                ..*event
+            });
+        }
+        recorder.count(self.packet, verdict == Verdict::Denied, outcome, duration);
+    }
+}
+
+impl Recorder {
+    pub(super) fn take(&mut self) -> StreamEvents {
+        let now = Instant::now();
+        let counted =
+            self.taken.map(|(_, counted)| counted).filter(|counted| now < *counted + COUNT_INTERVAL);
+        (self.taken, self.requests) = (Some((now, counted.unwrap_or(now))), 0);
+        self.pods.values_mut().for_each(|pod| pod.requests = 0);
+        let pods = if counted.is_none() { std::mem::take(&mut self.pods) } else { HashMap::new() };
+        let counts = pods.into_values().flat_map(|pod| pod.counts);
+        let counts = counts.map(|((connection, is_denied, outcome), durations)| RequestCount {
+            connection,
+            is_denied,
+            outcome,
+            durations,
+        });
+        StreamEvents {
+            events: std::mem::take(&mut self.events),
+            lost: std::mem::take(&mut self.lost),
+            counts: counts.collect(),
+        }
+    }
+
+    /// Notes a connection beyond a quota.
+    pub(super) fn refuse(&mut self, connection: Intercepted) {
+        let (time, verdict, details) = (SystemTime::now(), Verdict::Denied, Details::Overloaded);
+        if self.take_room(connection.pod(), verdict, Instant::now()) {
+            self.push(RequestEvent {
+                time,
+                connection,
+                verdict,
+                policies: Vec::new(),
+                rule: None,
+                details,
+                response: None,
+            });
+        }
+    }
+
+    /// Whether a request gets events. Denied ones have twice the room, so that allowed ones do not hide them.
+    fn take_room(&mut self, pod: IpAddr, verdict: Verdict, now: Instant) -> bool {
+        if self.taken.is_some_and(|(taken, _)| now > taken + LEASE) {
+            return false;
+        }
+        let (pod, factor) =
+            (self.pods.entry(pod).or_default(), if verdict == Verdict::Allowed { 1 } else { 2 });
+        let has_room = pod.requests < factor * MAX_EVENTS_OF_POD && self.requests < factor * MAX_EVENTS;
+        pod.requests += usize::from(has_room);
+        self.requests += usize::from(has_room);
+        self.lost += 2 * u64::from(!has_room);
+        has_room
+    }
+
+    fn push(&mut self, event: RequestEvent) {
+        if self.events.len() < 4 * MAX_EVENTS {
+            self.events.push(event);
+        } else {
+            self.lost += 1;
+        }
+    }
+
+    fn count(&mut self, mut connection: Intercepted, is_denied: bool, outcome: Outcome, duration: Duration) {
+        let counts = &mut self.pods.entry(connection.pod()).or_default().counts;
+        connection.client.set_port(0);
+        let mut key = (connection, is_denied, outcome);
+        if counts.len() >= MAX_COUNTS && !counts.contains_key(&key) {
+            let (Intercepted { client, server, is_ingress, .. }, _, outcome) = &mut key;
+            let other: &mut SocketAddr = if *is_ingress { client } else { server };
+            other.set_ip(Ipv4Addr::UNSPECIFIED.into());
+            if let Outcome::Kafka { topic, .. } = outcome {
+                *topic = None;
+            }
+            if counts.len() >= 2 * MAX_COUNTS && !counts.contains_key(&key) {
+                return;
+            }
+        }
+        let (durations, micros) = (counts.entry(key).or_default(), rounded(duration));
+        match durations.binary_search_by_key(&micros, |(micros, _)| *micros) {
+            Ok(at) => durations[at].1 += 1,
+            Err(at) => durations.insert(at, (micros, 1)),
+        }
+    }
+}
+
+/// Returns the nearest number of microseconds with five significant bits.
+fn rounded(duration: Duration) -> u32 {
+    let micros = u32::try_from(duration.as_micros()).unwrap_or(u32::MAX);
+    let unit = 1 << (u32::BITS - micros.leading_zeros()).saturating_sub(5);
+    micros.saturating_add(unit / 2) / unit * unit
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_pod_loses_events_but_no_counts_and_hides_nothing() {
+        let (mut recorder, now) = (Recorder::default(), Instant::now());
+        let [busy, other] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 80)));
+        for number in 0..5000_u16 {
+            recorder.take_room(busy.ip(), Verdict::Allowed, now);
+            let client = (Ipv4Addr::from_bits(number.into()), number).into();
+            let connection = Intercepted { client, server: busy, is_tcp: true, is_ingress: true, peer: 2 };
+            let outcome =
+                Outcome::Kafka { api: KafkaApi::PRODUCE, topic: Some(number.to_string()), error_code: 0 };
+            recorder.count(connection, false, outcome, Duration::from_micros(number.into()));
+        }
+        assert!(!recorder.take_room(busy.ip(), Verdict::Allowed, now));
+        assert!(
+            recorder.take_room(busy.ip(), Verdict::Denied, now)
+                && recorder.take_room(other.ip(), Verdict::Allowed, now)
+        );
+        let counts = recorder.take().counts;
+        assert_eq!(counts.len(), MAX_COUNTS + 1);
+        assert_eq!(
+            counts.iter().flat_map(|count| &count.durations).map(|(_, count)| count).sum::<u64>(),
+            5000
+        );
+    }
+}

@@ -1,0 +1,180 @@
+//! The fields of the messages that the proxy reads or writes (`common/message/*.json` of Kafka 4.4).
+//!
+//! Newer versions of several APIs have IDs in place of the names of topics. Clients are told that the broker lacks those.
+
+use landbridge_kvstore_schema::KafkaApi;
+
+use self::Kind::{
+    Acks, Array, Bytes, Error, Fixed, Index, Indexes, Ints, MaxWait, Name, Names, Partitions, Session, Text,
+    Topics, Unset,
+};
+
+/// An API, up to a version.
+pub(super) struct Layout {
+    api: KafkaApi,
+    pub(super) max_version: i16,
+    /// The first version with compact lengths and tagged fields.
+    pub(super) flexible: i16,
+    /// Empty if it has no topics. The proxy then needs only the response for a denial.
+    pub(super) request: &'static [Field],
+    pub(super) response: &'static [Field],
+}
+
+/// A field, with its first and its last version.
+pub(super) struct Field(pub(super) Kind, pub(super) i16, pub(super) i16);
+
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    /// So many bytes. The proxy writes zeros.
+    Fixed(usize),
+    /// Likewise, but it writes -1.
+    Unset(usize),
+    Text,
+    Bytes,
+    /// An array of 32-bit numbers.
+    Ints,
+    Array(&'static [Field]),
+    /// An array with an element for each topic, which has its `Name`.
+    Topics(&'static [Field]),
+    /// An array of the names of topics.
+    Names,
+    Name,
+    /// An array with an element for each partition of a topic, which has its `Index`.
+    Partitions(&'static [Field]),
+    /// An array of the indexes of partitions.
+    Indexes,
+    Index,
+    Error,
+    Acks,
+    MaxWait,
+    /// ID and epoch of a fetch session.
+    Session,
+}
+
+const fn all(kind: Kind) -> Field {
+    Field(kind, 0, i16::MAX)
+}
+
+const fn since(version: i16, kind: Kind) -> Field {
+    Field(kind, version, i16::MAX)
+}
+
+macro_rules! layout {
+    ($key:literal up to $max:literal, flexible $flexible:literal: [$($request:expr),*] => [$($response:expr),*]) => {
+        Layout { api: KafkaApi($key), max_version: $max, flexible: $flexible, request: &[$($request),*], response: &[$($response),*] }
+    };
+}
+
+/// Topics whose partitions have an error and nothing else.
+const ERRORS: Field = all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Error)]))]));
+const OFFSETS: Kind = Topics(&[
+    all(Name),
+    all(Partitions(&[all(Index), all(Unset(8)), since(5, Unset(4)), all(Text), all(Error)])),
+]);
+const INDEXES: Kind = Topics(&[all(Name), all(Indexes)]);
+
+/// Fields after the last topics of a message are left out, unless the proxy writes the whole message.
+#[rustfmt::skip]
+static LAYOUTS: [Layout; 23] = [
+    // Produce
+    layout!(0 up to 12, flexible 9:
+        [since(3, Text), all(Acks), all(Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Bytes)]))]))]
+        => [all(Topics(&[all(Name), all(Partitions(&[
+            all(Index), all(Error), all(Unset(8)), since(2, Unset(8)), since(5, Unset(8)),
+            since(8, Array(&[all(Fixed(4)), all(Text)])), since(8, Text)]))]))]),
+    // Fetch
+    layout!(1 up to 12, flexible 12:
+        [all(Fixed(4)), all(MaxWait), all(Fixed(4)), since(3, Fixed(4)), since(4, Fixed(1)), since(7, Session),
+         all(Topics(&[all(Name), all(Partitions(&[
+            all(Index), since(9, Fixed(4)), all(Fixed(8)), since(12, Fixed(4)), since(5, Fixed(8)), all(Fixed(4))]))]))]
+        => [since(1, Fixed(4)), since(7, Fixed(6)), all(Topics(&[all(Name), all(Partitions(&[
+            all(Index), all(Error), all(Unset(8)), since(4, Unset(8)), since(5, Unset(8)),
+            since(4, Array(&[all(Fixed(16))])), since(11, Unset(4)), all(Bytes)]))]))]),
+    // ListOffsets
+    layout!(2 up to 11, flexible 6:
+        [all(Fixed(4)), since(2, Fixed(1)), all(Topics(&[all(Name), all(Partitions(&[
+            all(Index), since(4, Fixed(4)), all(Fixed(8)), Field(Fixed(4), 0, 0)]))]))]
+        => [since(2, Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[
+            all(Index), all(Error), Field(Array(&[all(Fixed(8))]), 0, 0), since(1, Unset(16)), since(4, Unset(4))]))]))]),
+    // Metadata
+    layout!(3 up to 13, flexible 9:
+        [all(Topics(&[since(10, Fixed(16)), all(Name)]))]
+        => [since(3, Fixed(4)), all(Array(&[all(Fixed(4)), all(Text), all(Fixed(4)), since(1, Text)])), since(2, Text),
+            since(1, Fixed(4)),
+            all(Topics(&[all(Error), all(Name), since(10, Fixed(16)), since(1, Fixed(1)),
+                all(Array(&[all(Fixed(10)), since(7, Fixed(4)), all(Ints), all(Ints), since(5, Ints)])), since(8, Fixed(4))]))]),
+    // OffsetCommit
+    layout!(8 up to 9, flexible 8:
+        [all(Text), since(1, Fixed(4)), since(1, Text), since(7, Text), Field(Fixed(8), 2, 4),
+         all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Fixed(8)), since(6, Fixed(4)), Field(Fixed(8), 1, 1), all(Text)]))]))]
+        => [since(3, Fixed(4)), ERRORS]),
+    // OffsetFetch
+    layout!(9 up to 9, flexible 6:
+        [Field(Text, 0, 7), Field(INDEXES, 0, 7), since(8, Array(&[all(Text), since(9, Text), since(9, Fixed(4)), all(INDEXES)]))]
+        => [since(3, Fixed(4)), Field(OFFSETS, 0, 7), since(8, Array(&[all(Text), all(OFFSETS), all(Fixed(2))]))]),
+    // CreateTopics
+    layout!(19 up to 7, flexible 5:
+        [all(Topics(&[all(Name), all(Fixed(6)), all(Array(&[all(Fixed(4)), all(Ints)])), all(Array(&[all(Text), all(Text)]))]))]
+        => [since(2, Fixed(4)), all(Topics(&[all(Name), since(7, Fixed(16)), all(Error), since(1, Text), since(5, Unset(6)),
+            since(5, Array(&[all(Text), all(Text), all(Fixed(3))]))]))]),
+    // DeleteTopics
+    layout!(20 up to 5, flexible 4: [all(Names)] => [since(1, Fixed(4)), all(Topics(&[all(Name), all(Error), since(5, Text)]))]),
+    // DeleteRecords
+    layout!(21 up to 2, flexible 2:
+        [all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Fixed(8))]))]))]
+        => [all(Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Unset(8)), all(Error)]))]))]),
+    // OffsetForLeaderEpoch
+    layout!(23 up to 4, flexible 4:
+        [since(3, Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[all(Index), since(2, Fixed(4)), all(Fixed(4))]))]))]
+        => [since(2, Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[all(Error), all(Index), since(1, Unset(4)), all(Unset(8))]))]))]),
+    // AddPartitionsToTxn. Later versions are for brokers.
+    layout!(24 up to 3, flexible 3: [all(Text), all(Fixed(10)), all(INDEXES)] => [all(Fixed(4)), ERRORS]),
+    // TxnOffsetCommit
+    layout!(28 up to 5, flexible 3:
+        [all(Text), all(Text), all(Fixed(10)), since(3, Fixed(4)), since(3, Text), since(3, Text),
+         all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Fixed(8)), since(2, Fixed(4)), all(Text)]))]))]
+        => [all(Fixed(4)), ERRORS]),
+    // CreatePartitions
+    layout!(37 up to 3, flexible 2:
+        [all(Topics(&[all(Name), all(Fixed(4)), all(Array(&[all(Ints)]))]))]
+        => [all(Fixed(4)), all(Topics(&[all(Name), all(Error), all(Text)]))]),
+    // DescribeTopicPartitions
+    layout!(75 up to 0, flexible 0:
+        [all(Topics(&[all(Name)]))]
+        => [all(Fixed(4)), all(Topics(&[all(Error), all(Name), all(Fixed(17)),
+            all(Array(&[all(Fixed(14)), all(Ints), all(Ints), all(Ints), all(Ints), all(Ints)])), all(Fixed(4))]))]),
+    // FindCoordinator. Later versions repeat the keys of the request.
+    layout!(10 up to 3, flexible 3: [] => [since(1, Fixed(4)), all(Error), since(1, Text), all(Unset(4)), all(Text), all(Unset(4))]),
+    // JoinGroup
+    layout!(11 up to 9, flexible 6: [] => [
+        since(2, Fixed(4)), all(Error), all(Unset(4)), since(7, Text), all(Text), all(Text), since(9, Fixed(1)), all(Text), all(Ints)]),
+    // Heartbeat
+    layout!(12 up to 4, flexible 4: [] => [since(1, Fixed(4)), all(Error)]),
+    // LeaveGroup
+    layout!(13 up to 5, flexible 4: [] => [since(1, Fixed(4)), all(Error), since(3, Ints)]),
+    // SyncGroup
+    layout!(14 up to 5, flexible 4: [] => [since(1, Fixed(4)), all(Error), since(5, Text), since(5, Text), all(Bytes)]),
+    // InitProducerId
+    layout!(22 up to 6, flexible 2: [] => [all(Fixed(4)), all(Error), all(Unset(10)), since(6, Unset(10))]),
+    // AddOffsetsToTxn
+    layout!(25 up to 4, flexible 3: [] => [all(Fixed(4)), all(Error)]),
+    // EndTxn
+    layout!(26 up to 5, flexible 3: [] => [all(Fixed(4)), all(Error), since(5, Unset(10))]),
+    // ConsumerGroupHeartbeat
+    layout!(68 up to 1, flexible 0: [] => [all(Fixed(4)), all(Error), all(Text), all(Text), all(Fixed(8)), all(Unset(1))]),
+];
+
+impl Layout {
+    pub(super) fn of(api: KafkaApi) -> Option<&'static Self> {
+        LAYOUTS.iter().find(|layout| layout.api == api)
+    }
+
+    pub(super) const fn has_topics(&self) -> bool {
+        !self.request.is_empty()
+    }
+
+    #[cfg(test)]
+    pub(super) fn all() -> impl Iterator<Item = (KafkaApi, &'static Self)> {
+        LAYOUTS.iter().map(|layout| (layout.api, layout))
+    }
+}

@@ -1,0 +1,139 @@
+//! Limits for each client, so that it cannot take the memory of others.
+//!
+//! A pod with ingress rules has a quota of its own, too, because clients outside can have many addresses.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tracing::warn;
+
+use crate::sockets::Intercepted;
+
+/// A pod with ingress rules gets as much as so many clients.
+const CLIENTS_PER_SERVER: usize = 4;
+/// Time between two warnings.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Resource {
+    Connections,
+    /// Requests of HTTP whose response has not ended.
+    Requests,
+    /// Frames of Kafka in memory.
+    RequestBytes,
+    /// They have their own limit, because a broker reads the next request only when its response is sent.
+    ResponseBytes,
+    /// Connections of HTTP/2 that may have megabytes on their way. Further ones are slower on long paths.
+    LargeWindows,
+}
+
+/// The limits of a client, by [`Resource`]. The proxy has 4,536 ports for its connections to one server.
+const LIMITS: [usize; 5] = [4096, 4096, 128 << 20, 128 << 20, 64];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Owner {
+    /// A pod with egress rules.
+    Sender(IpAddr),
+    /// A client of pods with ingress rules.
+    Client(IpAddr),
+    Server(IpAddr),
+}
+
+struct Quota([Arc<Semaphore>; LIMITS.len()]);
+
+#[derive(Default)]
+pub(super) struct Quotas {
+    owners: HashMap<Owner, Arc<Quota>>,
+    last_warning: Option<Instant>,
+}
+
+/// The quotas that a connection uses.
+pub(super) struct Share {
+    quotas: [Option<Arc<Quota>>; 2],
+    _connection: Permit,
+}
+
+/// An amount of a resource. Dropping it returns the amount.
+#[derive(Default)]
+pub(super) struct Permit([Option<OwnedSemaphorePermit>; 2]);
+
+impl Quotas {
+    /// Returns the share of a new connection. `None` if there are too many.
+    pub(super) fn share(&mut self, packet: &Intercepted) -> Option<Share> {
+        let mut quota = |owner, factor: usize| {
+            let new = || Arc::new(Quota(LIMITS.map(|limit| Arc::new(Semaphore::new(limit * factor)))));
+            Some(Arc::clone(self.owners.entry(owner).or_insert_with(new)))
+        };
+        let (client, server) = (packet.client.ip(), packet.server.ip());
+        let quotas = if packet.is_ingress {
+            [quota(Owner::Client(client), 1), quota(Owner::Server(server), CLIENTS_PER_SERVER)]
+        } else {
+            [quota(Owner::Sender(client), 1), None]
+        };
+        let unused = Share { quotas, _connection: Permit::default() };
+        let permit = unused.try_take(Resource::Connections);
+        if permit.is_none() && self.last_warning.is_none_or(|last| last.elapsed() > WARNING_INTERVAL) {
+            warn!(%client, %server, "too many connections of a client or to a pod, closing new ones");
+            self.last_warning = Some(Instant::now());
+        }
+        Some(Share { _connection: permit?, quotas: unused.quotas })
+    }
+
+    pub(super) fn forget_idle(&mut self) {
+        self.owners.retain(|_, quota| Arc::strong_count(quota) > 1);
+    }
+}
+
+impl Share {
+    /// Takes one unit, if there is one.
+    pub(super) fn try_take(&self, resource: Resource) -> Option<Permit> {
+        let mut permit = Permit::default();
+        for (part, quota) in permit.0.iter_mut().zip(self.quotas.iter().flatten()) {
+            *part = Some(Arc::clone(&quota.0[resource as usize]).try_acquire_owned().ok()?);
+        }
+        Some(permit)
+    }
+
+    /// Waits for an amount, which must be within the limit.
+    pub(super) async fn take(&self, resource: Resource, amount: u32) -> io::Result<Permit> {
+        let mut permit = Permit::default();
+        for (part, quota) in permit.0.iter_mut().zip(self.quotas.iter().flatten()) {
+            *part = Some(
+                Arc::clone(&quota.0[resource as usize])
+                    .acquire_many_owned(amount)
+                    .await
+                    .map_err(io::Error::other)?,
+            );
+        }
+        Ok(permit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_at_its_limit_leaves_room_for_others() {
+        let mut quotas = Quotas::default();
+        let mut connect = |client: u8, server: u8| {
+            let [client, server] = [client, server].map(|last| ([10, 0, 0, last], 80).into());
+            quotas.share(&Intercepted { client, server, is_tcp: true, is_ingress: true, peer: 2 })
+        };
+        let mut open: Vec<_> = std::iter::from_fn(|| connect(1, 100)).collect();
+        assert_eq!(open.len(), 4096);
+        assert!(connect(1, 101).is_none() && connect(2, 100).is_some());
+        for client in 2..10 {
+            open.extend(std::iter::from_fn(|| connect(client, 100)));
+        }
+        assert_eq!(open.len(), 4 * 4096);
+        assert!(connect(9, 101).is_some());
+        drop(open);
+        quotas.forget_idle();
+        assert!(quotas.owners.is_empty());
+    }
+}

@@ -1,0 +1,233 @@
+//! Other ways to a pod, restarts, and clients that misbehave.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::thread;
+
+use landbridge_demo::layer7::{Client, policy, policy_with, start_successor};
+use landbridge_lab::{Flags, WAIT_TIMEOUT, wait_until};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+use serde_json::json;
+
+use super::{PORT, Scene, http};
+
+/// "Proxy of the node does not run" among the drop reasons.
+const NO_PROXY: u64 = 252;
+const SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: mirror, namespace: shop},
+    spec: {type: NodePort, clusterIP: 10.96.200.1, selector: {app: web}, ports: [{port: 80, targetPort: 9000, nodePort: 30900}]}}";
+
+#[test]
+fn every_way_to_a_pod_passes_its_rules() {
+    let modes: [(&str, &[&str]); 3] = [
+        ("l7ways", &[]),
+        ("l7packets", &["--host-sockets-only", "--masquerade=false"]),
+        ("l7direct", &["--routing", "direct"]),
+    ];
+    for (stem, agents) in modes {
+        let Some(scene) = Scene::start(stem, Flags { agents, apiservers: &[] }, "") else { return };
+        scene.mesh.a.apply("mirror.yaml", SERVICE).unwrap();
+        let rules = json!([{"toPorts": http(&json!([{"path": "/public"}]))}]);
+        scene.mesh.a.apply("ingress.yaml", &policy_with("web", "ingress", &rules)).unwrap();
+        scene.mesh.a.apply("egress.yaml", &policy("client", "egress", &http(&json!([{}])))).unwrap();
+        for node in 1..=3 {
+            let (pods, node) = (format!("10.1.{node}.0/24"), format!("172.30.1.{node}"));
+            scene.host("wan").run("ip", ["route", "add", &pods, "via", &node]).unwrap();
+        }
+        let [service, near, far] = ["10.96.200.1:80", "172.30.1.1:30900", "172.30.1.3:30900"]
+            .map(|at| at.parse::<SocketAddr>().unwrap());
+        let mut ways = vec![
+            ("client-a1", service),
+            ("wan", near),
+            ("wan", far),
+            ("a3", scene.at("web-a1")),
+            ("client-b1", scene.at("web-a1")),
+        ];
+        ways.extend(agents.contains(&"--masquerade=false").then(|| ("wan", scene.at("web-a1"))));
+        for server in ["web-a1", "web-a2"] {
+            scene.wait_for("client-a1", scene.at(server), "GET /admin", 403);
+        }
+        let large = format!(
+            "POST /public HTTP/1.1\r\nHost: web\r\nContent-Length: 100000\r\n\r\n{}",
+            "x".repeat(100_000)
+        );
+        for (from, to) in ways {
+            scene.wait_for(from, to, "GET /public", 200);
+            for _ in 0..10 {
+                let mut client = scene.connect(from, to);
+                assert!(
+                    client.send(large.as_bytes()).is_ok_and(|response| response.body == large),
+                    "{stem}: {from} to {to}"
+                );
+                assert_eq!(client.ask("GET /admin").unwrap().status(), 403, "{stem}: {from} to {to}");
+            }
+        }
+    }
+}
+
+#[test]
+fn no_request_fails_while_agent_and_proxy_are_replaced() {
+    let Some(mut scene) = Scene::start("l7drain", Flags::default(), " --encryption off") else { return };
+    scene.allow(&json!([{"path": "/public"}]));
+    let (client, server, node) = (scene.host("client-a1"), scene.at("web-b1"), scene.host("b1"));
+    scene.wait_for("client-a1", server, "GET /admin", 403);
+    let signal = |program: &str, signal| {
+        let pid = node.find_process(program).unwrap();
+        kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal).unwrap();
+        pid
+    };
+    let (is_done, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let ask = |keeps_alive: bool| {
+        while !is_done.load(Relaxed) {
+            let mut connection = Client::connect(&client, server).unwrap();
+            while !is_done.load(Relaxed) {
+                let response = connection.ask("POST /public").unwrap();
+                assert_eq!(response.status(), 200);
+                answered.fetch_add(1, Relaxed);
+                if !keeps_alive || response.header("connection") == Some("close") {
+                    break;
+                }
+            }
+        }
+    };
+    let _successors = thread::scope(|scope| {
+        let clients = [true, false].map(|keeps_alive| scope.spawn(move || ask(keeps_alive)));
+        let steps = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            let goes_on = || {
+                let before = answered.load(Relaxed);
+                wait_until("more answers", || answered.load(Relaxed) > before + 100);
+            };
+            let first = node.find_process("landbridge-proxy").unwrap();
+            signal("landbridge-agent", Signal::KILL);
+            goes_on();
+            let mut second = start_successor(&node, None, &["--drain-timeout", "3s"]).unwrap();
+            wait_until("the first proxy to end", || !node.processes().contains(&first));
+            scene.mesh.b.restart_agent(0).unwrap();
+            goes_on();
+            let mut socket = Client::connect(&client, server).unwrap();
+            socket.ask("GET /public|Connection: Upgrade|Upgrade: websocket").unwrap();
+            let third = start_successor(&node, None, &[]).unwrap();
+            wait_until("the drain", || second.log().contains("another proxy has taken over"));
+            socket.send(b"still open\r\n\r\n").unwrap();
+            assert!(second.wait(WAIT_TIMEOUT).unwrap().success() && socket.read().is_err());
+            // As systemd restarts it.
+            signal("landbridge-proxy", Signal::TERM);
+            wait_until("the agent to start one", || {
+                node.find_process("landbridge-proxy").is_some_and(|pid| pid != third.id())
+            });
+            goes_on();
+            third
+        }));
+        is_done.store(true, Relaxed);
+        for client in clients {
+            client.join().unwrap();
+        }
+        steps.unwrap()
+    });
+
+    let mixed = json!([{"ports": [{"port": "8080"}]}, http(&json!([{"path": "/other"}]))[0]]);
+    scene.mesh.b.apply("ingress.yaml", &policy("web", "ingress", &mixed)).unwrap();
+    scene.wait_for("client-a1", server, "GET /other", 200);
+    signal("landbridge-agent", Signal::STOP);
+    signal("landbridge-proxy", Signal::KILL);
+    wait_until("connections to be dropped", || Client::connect(&client, server).is_err());
+    assert_eq!(scene.status("client-a1", (server.ip(), 8080).into(), "GET /"), 200);
+    signal("landbridge-agent", Signal::CONT);
+    scene.wait_for("client-a1", server, "GET /admin", 403);
+    wait_until("the drops to be counted", || scene.mesh.dropped_packets("b", NO_PROXY).unwrap() > 0);
+}
+
+#[test]
+fn audit_mode_and_open_ports_only_report() {
+    let Some(scene) =
+        Scene::start("l7audit", Flags { agents: &["--policy-audit-mode"], apiservers: &[] }, "")
+    else {
+        return;
+    };
+    let open = json!([{"ports": [{"port": PORT.to_string()}]}, http(&json!([{"path": "/public"}]))[0]]);
+    scene.allow(&json!([{"path": "/public"}]));
+    scene.mesh.a.apply("ingress.yaml", &policy("web", "ingress", &open)).unwrap();
+    for (server, cluster, verdict) in [("web-b1", "b", "AUDIT"), ("web-a1", "a", "FORWARDED")] {
+        wait_until("a flow", || {
+            let mut client = scene.connect("client-a1", scene.at(server));
+            assert!(client.ask("GET //admin/..%2F").unwrap().body.starts_with("GET //admin/..%2F "));
+            assert_eq!(client.ask("GET /|Connection: Upgrade|Upgrade: other").unwrap().status(), 101);
+            client.send(b"a tunnel\r\n\r\n").unwrap();
+            assert_eq!(
+                scene.connect("client-a1", scene.at(server)).send(b"\x01no HTTP\r\n\r\n").unwrap().status(),
+                200
+            );
+            scene
+                .clusterctl(&format!("observe {cluster} --protocol http"))
+                .1
+                .contains(&format!("http-request {verdict}"))
+        });
+    }
+    wait_until("the violations to be counted", || {
+        let status = scene.clusterctl("status b").1;
+        status
+            .lines()
+            .any(|line| line.contains("b1: policies are in audit mode") && !line.contains(" 0 violations"))
+            .then_some(())
+            .ok_or(status)
+    });
+}
+
+/// The numbers are those of issues in Cilium's repository.
+#[test]
+fn bad_clients_hurt_no_others() {
+    let Some(scene) = Scene::start("l7bad", Flags::default(), "") else { return };
+    scene.allow(&json!([{"path": "/public"}]));
+    let server = scene.at("web-a1");
+    scene.wait_for("client-a1", server, "GET /admin", 403);
+    let huge = format!("GET /public HTTP/1.1|Host: web|Large: {}||", "x".repeat(100_000));
+    for (request, status) in [
+        ("POST /public HTTP/1.1|Host: web|Content-Length: 5|Transfer-Encoding: chunked||0||", 400),
+        ("POST /public HTTP/1.1|Host: web|Transfer-Encoding: chunked|Content-Length: 5||0||", 400),
+        ("POST /public HTTP/1.1|Host: web|Content-Length: 1|Content-Length: 2||ab", 400),
+        ("GET /public HTTP/1.1|Host: web|Host: other||", 400),
+        ("GET /public/..%2Fadmin HTTP/1.1|Host: web||", 400),
+        (&huge, 431),
+        // 24276: unknown methods, and HTTP/1.0.
+        ("PURGE /public HTTP/1.1|Host: web||", 200),
+        ("GET /public HTTP/1.0||", 200),
+        // 11672: other upgrades are ignored.
+        ("GET /public HTTP/1.1|Host: web|Connection: Upgrade|Upgrade: TLS/1.2||", 200),
+        // 25032: an error of the server reaches the client at once.
+        ("POST /public HTTP/1.1|Host: web|Status: 500||", 500),
+    ] {
+        let mut client = scene.connect("client-a1", server);
+        let _ = client.0.get_mut().write_all(request.replace('|', "\r\n").as_bytes());
+        let _ = client.0.get_ref().shutdown(Shutdown::Write);
+        assert_eq!(client.read().unwrap().status(), status, "{}", &request[..request.len().min(100)]);
+    }
+    let mut pipeline = scene.connect("client-a1", server);
+    let first = pipeline
+        .send(b"GET /admin HTTP/1.1\r\nHost: web\r\n\r\nGET /public HTTP/1.1\r\nHost: web\r\n\r\n")
+        .unwrap();
+    assert_eq!([first, pipeline.read().unwrap()].map(|response| response.status()), [403, 200]);
+    assert_eq!(
+        scene.status("client-a1", (server.ip(), PORT + 1).into(), "GET /public"),
+        503,
+        "nothing listens there"
+    );
+    drop(pipeline);
+
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    let slow = || {
+        let mut stream = std::net::TcpStream::connect(server).unwrap();
+        let _ = stream.write_all(b"GET /public HTTP/1.1\r\nHost");
+        stream
+    };
+    let mut slow: Vec<_> = scene.host("client-a1").inside(|| (0..4200).map(|_| slow()).collect()).unwrap();
+    slow[4199].set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let ended = slow[4199].read(&mut [0]).map_err(|error| error.kind());
+    assert!(matches!(ended, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)), "{ended:?}");
+    assert_eq!(scene.status("client-a2", server, "GET /public"), 200);
+    for reason in ["has too many connections through the proxy", "The path is invalid or ambiguous"] {
+        scene.expect("observe a --type l7 --verdict DROPPED --last 1000", reason);
+    }
+    drop(slow);
+    scene.wait_for("client-a1", server, "GET /public", 200);
+}
