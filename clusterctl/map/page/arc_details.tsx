@@ -34,6 +34,7 @@ export function ArcDetails({ arc, ...props }: Props & { arc: Arc }) {
       <Drops arc={arc} />
       <Chart links={arc.links} />
       {arc.links.length > 1 ? <Links {...props} links={arc.links} /> : <Calls arc={arc} />}
+      <Requests arc={arc} />
       <Why flow={flow} />
       <Flows query={{ from: arc.source, to: arc.destination }} onNewest={setFlow} />
     </>
@@ -74,6 +75,7 @@ function Calls({ arc }: { arc: Arc }) {
         <tbody>
           {arc.links
             .flatMap((link) => link.calls)
+            .filter((call) => !call.requests)
             .map((call) => (
               <tr key={`${call.service} ${call.port} ${call.protocol}`}>
                 <td>{call.service || <span className="muted">by address</span>}</td>
@@ -85,6 +87,43 @@ function Calls({ arc }: { arc: Arc }) {
                 <td>{duration(call.p99)}</td>
               </tr>
             ))}
+        </tbody>
+      </table>
+    </Section>
+  );
+}
+
+/** Rate, errors and duration of the requests that rules for layer 7 see. */
+function Requests({ arc }: { arc: Arc }) {
+  const calls = arc.links.length === 1 ? arc.links.flatMap((link) => link.calls) : [];
+  const rows = calls.flatMap(({ port, protocol, requests }) => (requests ? [{ port, protocol, ...requests }] : []));
+  if (rows.length === 0) return null;
+  return (
+    <Section name="Requests">
+      <table>
+        <thead>
+          <tr>
+            <th>Port</th>
+            <th>Rate</th>
+            <th>Failed</th>
+            <th>Denied</th>
+            <th>p50</th>
+            <th>p99</th>
+          </tr>
+        </thead>
+        <tbody>
+          {rows.map(({ port, protocol, count, failed, denied, p50Micros, p99Micros }) => (
+            <tr key={`${port} ${protocol}`}>
+              <td>
+                {port} {protocol}
+              </td>
+              <td>{rate(count)}</td>
+              <td className={failed > 0 ? "bad" : undefined}>{rate(failed)}</td>
+              <td className={denied > 0 ? "bad" : undefined}>{rate(denied)}</td>
+              <td>{duration(p50Micros)}</td>
+              <td>{duration(p99Micros)}</td>
+            </tr>
+          ))}
         </tbody>
       </table>
     </Section>

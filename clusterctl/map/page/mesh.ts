@@ -1,6 +1,6 @@
 // The state of the mesh, computed from the messages of the server. Pure.
 import { Kind } from "./protocol.ts";
-import type { ClusterStatus, Drop, Status, Traffic, TrafficEdge, Workload } from "./protocol.ts";
+import type { ClusterStatus, Drop, Requests, Status, Traffic, TrafficEdge, Workload } from "./protocol.ts";
 
 /** Points of the charts: six minutes with an interval of two seconds. */
 const HISTORY = 180;
@@ -49,6 +49,8 @@ export type Call = {
   p99: number;
   /** Packets per second. */
   drops: Drop[];
+  /** Per second. A call that has them has no connections. */
+  requests?: Requests;
 };
 
 export const EMPTY: Mesh = {
@@ -109,12 +111,22 @@ function call(edge: TrafficEdge, seconds: number): Call {
     p50: edge.latencyP50Micros,
     p99: edge.latencyP99Micros,
     drops: edge.drops.map((drop) => ({ ...drop, packets: drop.packets / seconds })),
+    ...requests(edge, seconds),
   };
+}
+
+/** If both sides have seen the requests, each counts once, with the time of the client. */
+function requests({ sent, received }: TrafficEdge, seconds: number): Pick<Call, "requests"> {
+  const seen = sent ?? received;
+  if (!seen) return {};
+  const denied = ((sent?.denied ?? 0) + (received?.denied ?? 0)) / seconds;
+  return { requests: { ...seen, count: seen.count / seconds, failed: seen.failed / seconds, denied } };
 }
 
 /** The link after an interval without traffic. */
 function quiet(link: Link): Link {
-  const calls = link.calls.map((call) => ({ ...call, rate: 0, p50: 0, p99: 0, drops: [] }));
+  const connections = link.calls.filter((call) => !call.requests);
+  const calls = connections.map((call) => ({ ...call, rate: 0, p50: 0, p99: 0, drops: [] }));
   return { ...link, calls, rates: [...link.rates.slice(1 - HISTORY), 0] };
 }
 
@@ -165,7 +177,7 @@ export function idleServices(mesh: Mesh): MeshWorkload[] {
 }
 
 /** The numbers of several calls together. */
-export type Totals = { rate: number; p50: number; p99: number; drops: Drop[]; dropRate: number };
+export type Totals = { rate: number; p50: number; p99: number; drops: Drop[]; dropRate: number; requestRate?: number };
 
 /** Latencies are those of the calls with most connections: percentiles cannot be added. */
 export function totals(calls: Call[]): Totals {
@@ -183,13 +195,17 @@ export function totals(calls: Call[]): Totals {
       drops.set(drop.name, { ...known, packets: known.packets + drop.packets, policies });
     }
   }
-  return { rate, p50, p99, dropRate, drops: [...drops.values()].sort((a, b) => b.packets - a.packets) };
+  const requestRate = calls.reduce((sum, call) => sum + (call.requests?.count ?? 0), 0);
+  const sorted = [...drops.values()].sort((a, b) => b.packets - a.packets);
+  return { rate, p50, p99, dropRate, drops: sorted, ...(requestRate > 0 && { requestRate }) };
 }
 
 /** What happens to connections. It decides colour, line and symbol. */
 export type Verdict = "allowed" | "partly dropped" | "dropped" | "quiet";
 
-export function verdict({ rate, dropRate, p50 }: Pick<Totals, "rate" | "dropRate" | "p50">): Verdict {
+export function verdict({ rate, dropRate, p50, requestRate }: Omit<Totals, "p99" | "drops">): Verdict {
+  // Requests need no new connection.
+  if (requestRate) return dropRate > 0 ? "partly dropped" : "allowed";
   // A connection counts when its first packet leaves. Without any response, all of them are dropped.
   if (dropRate > 0) return rate > 0 && p50 > 0 ? "partly dropped" : "dropped";
   return rate > 0 ? "allowed" : "quiet";

@@ -23,7 +23,12 @@ export type TrafficEdge = {
   latencyP50Micros: number;
   latencyP99Micros: number;
   drops: Drop[];
+  /** On edges of their own: what the proxy has seen at the source, and at the destination. */
+  sent?: Requests | null;
+  received?: Requests | null;
 };
+
+export type Requests = { count: number; failed: number; denied: number; p50Micros: number; p99Micros: number };
 
 export type Workload = { cluster: string; namespace: string; name: string; kind: Kind };
 
