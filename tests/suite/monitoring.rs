@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{Read, Write as _};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use landbridge_demo::Mesh;
+use landbridge_demo::layer7::policy;
 use landbridge_lab::requirement::{Requirement, met, prometheus};
 use landbridge_lab::{Direction, Host, LabName, Process, try_wait_until, wait_until};
 use serde_json::{Value, json};
@@ -31,6 +32,12 @@ fn alerts_fire_when_a_cluster_dies_and_all_panels_have_data() {
     }
     let mesh = Mesh::start(LabName::unique("alerts").unwrap(), None).unwrap();
     let prometheus = Prometheus::start(&mesh);
+    let rules = json!([
+        {"ports": [{"port": "9000"}], "rules": {"http": [{"path": "/x"}]}},
+        {"ports": [{"port": "9000"}], "rules": {"kafka": [{"role": "produce"}]}},
+        {"ports": [{"port": "8080"}]},
+    ]);
+    mesh.a.apply("requests.yaml", &policy("client", "ingress", &rules)).unwrap();
     let mut without_data = prometheus.expressions();
     let mut look_at_all = || {
         cause_traffic(&mesh);
@@ -88,12 +95,22 @@ fn prefer_cluster_b(mesh: &Mesh) {
     mesh.a.apply("web.yaml", &web.replace(global, &preferred)).unwrap();
 }
 
-/// Sends a ping, a request, and one that a policy denies.
+/// Sends a ping, a request, and some that policies deny.
 fn cause_traffic(mesh: &Mesh) {
     let client = mesh.a.pod("client-a1").unwrap();
     client.host().reaches(mesh.a.pod("web-a2").unwrap().address()).unwrap();
     let web = mesh.web_service("a").unwrap()[0];
     mesh.send_requests(client.host(), web, 1).unwrap();
+    let _server = client.host().inside(|| TcpListener::bind((client.address(), 9000))).unwrap().unwrap();
+    // The second one is a heartbeat of Kafka.
+    for request in [&b"GET / HTTP/1.0\r\n\r\n"[..], b"\0\0\0\x0a\0\x0c\0\0\0\0\0\x01\0\0"] {
+        let connect =
+            || TcpStream::connect_timeout(&(client.address(), 9000).into(), Duration::from_millis(200));
+        if let Ok(mut stream) = mesh.a.pod("web-a2").unwrap().host().inside(connect).unwrap() {
+            stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+            let _ = stream.write_all(request).and_then(|()| stream.read(&mut [0]));
+        }
+    }
     let vault = (mesh.b.pod("vault").unwrap().address(), 8080).into();
     let denied = mesh.b.pod("client-b1").unwrap().host();
     // The answer does not matter, and takes long.
