@@ -21,7 +21,7 @@ const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
 /// A commit without second tries and outlier detection.
 const BEFORE_SECOND_TRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
 
-/// Run a benchmark: apply, cilium, kvstore, datapath, datapath-programs, dns, encryption, failover, flows, kubernetes, source, mesh or lab
+/// Run a benchmark: apply, cilium, kvstore, datapath, datapath-programs, dns, encryption, failover, flows, kubernetes, proxy, source, mesh or lab
 ///
 /// Compares Landbridge with other software in the same run. `cargo xtask setup --full` installs that
 /// software.
@@ -59,18 +59,21 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         }
         build("landbridge-demo", &workspace::root())?;
     }
-    if ["apply", "dns", "encryption"].iter().any(|name| args.name == *name) {
+    if ["apply", "dns", "encryption", "proxy"].iter().any(|name| args.name == *name) {
         for package in ["landbridge-demo", "landbridge-proxy", "landbridge-wireguard"] {
             build(package, &workspace::root())?;
         }
     }
-    if ["apply", "dns", "encryption", "kubernetes", "failover", "flows", "mesh"]
+    if ["apply", "dns", "encryption", "kubernetes", "failover", "flows", "mesh", "proxy"]
         .iter()
         .any(|name| args.name == *name)
     {
         for package in ["landbridge-agent", "landbridge-apiserver", "clusterctl"] {
             build(package, &workspace::root())?;
         }
+    }
+    if args.name == "proxy" && !args.rest.iter().any(needs_no_peer) {
+        setup::install(&[setup::Extra::Layer7])?;
     }
     if args.name == "cilium" && !args.rest.iter().any(needs_no_peer) {
         setup::install(&setup::CILIUM_CLUSTER)?;

@@ -17,6 +17,7 @@ mod kubernetes;
 mod kvstore;
 mod lab;
 mod mesh;
+mod proxy;
 mod report;
 mod source;
 mod usage;
@@ -65,6 +66,7 @@ enum Bench {
     Kvstore(kvstore::Args),
     Lab(lab::Args),
     Mesh(mesh::Args),
+    Proxy(proxy::Args),
     Source(source::Args),
     /// Run the client or the server of a load
     #[command(hide = true, subcommand)]
@@ -104,6 +106,7 @@ fn run(args: Args) -> Result<()> {
         Bench::Dns(dns) => dns.measure()?,
         Bench::Encryption(encryption) => encryption.measure()?,
         Bench::Failover(failover) => failover.measure()?,
+        Bench::Proxy(proxy) => proxy.measure()?,
         Bench::Flows(flows) => flows.measure()?,
         Bench::Load(side) => return side.run(),
         Bench::Flood(flood) => return flood.run(),

@@ -66,6 +66,11 @@ pub(crate) fn memory_mib(pid: u32) -> Result<f64> {
     status_mib(pid, "VmRSS:")
 }
 
+/// The most that it has had.
+pub(crate) fn peak_memory_mib(pid: u32) -> Result<f64> {
+    status_mib(pid, "VmHWM:")
+}
+
 /// Likewise, without files and BPF maps that the process has mapped into its memory.
 pub(crate) fn anonymous_memory_mib(pid: u32) -> Result<f64> {
     status_mib(pid, "RssAnon:")
