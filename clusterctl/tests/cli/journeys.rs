@@ -409,7 +409,7 @@ impl Playground {
         let expected = [
             format!(":11:7: M0606 {policy}"),
             format!(":12:7: M0604 {policy}"),
-            format!(":15:15: M0602 {policy}"),
+            format!(":15:7: M0602 {policy}"),
         ];
         assert_eq!((code, places.join("\n")), (3, expected.join("\n")), "{text}");
         let (code, text) = self.run(&["policy", "lint", "-f", name, "--offline"]);
@@ -433,7 +433,7 @@ spec:
     - matchLabels: {app: webb}
   - toPorts:
     - ports: [{port: '80'}]
-      rules: {http: [{}]}
+      terminatingTLS: {}
 ";
 
 const LINTED: &str = "

@@ -221,7 +221,7 @@ fn disconnect(clusters: &TwoClusters) -> Result<()> {
 /// The steps of `docs/from-cilium.md`.
 fn replace(clusters: &mut TwoClusters) -> Result<()> {
     const LAYER_7: &str = "{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {name: http}, spec: {endpointSelector: \
-        {matchLabels: {app: api}}, ingress: [{toPorts: [{ports: [{port: '80'}], rules: {http: [{method: GET}]}}]}]}}";
+        {matchLabels: {app: api}}, ingress: [{toPorts: [{ports: [{port: '80'}], terminatingTLS: {secret: {name: api}}}]}]}}";
     clusters.b.apply(LAYER_7)?;
     clusters.clusterctl("from-cilium --context b", 3, "CiliumNetworkPolicy default/http")?;
     kubectl(&clusters.b, "delete ciliumnetworkpolicy http")?;
