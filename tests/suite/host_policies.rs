@@ -8,6 +8,7 @@ use std::time::Duration;
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Host, LabName, WAIT_TIMEOUT, wait_until};
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
 const PORT: u16 = 9100;
 /// A first packet that is dropped would be repeated after a second.
@@ -19,14 +20,19 @@ fn start(stem: &str) -> Option<Mesh> {
 }
 
 fn listen(host: &Host) -> TcpListener {
-    host.inside(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT))).unwrap().unwrap()
+    let listener = host.inside(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT))).unwrap().unwrap();
+    // A new policy can drop the last packet of a handshake.
+    set_socket_timeout(&listener, Timeout::Recv, Some(PATIENCE)).unwrap();
+    listener
 }
 
 /// Returns both ends of a connection.
 fn connect(client: &Host, address: IpAddr, server: &TcpListener) -> io::Result<[TcpStream; 2]> {
     let stream =
         client.inside(|| TcpStream::connect_timeout(&SocketAddr::new(address, PORT), PATIENCE)).unwrap()?;
-    Ok([stream, server.accept()?.0])
+    let accepted = server.accept()?.0;
+    accepted.set_read_timeout(None)?;
+    Ok([stream, accepted])
 }
 
 fn passes(mut from: &TcpStream, mut to: &TcpStream, patience: Duration) -> bool {
