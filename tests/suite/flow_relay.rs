@@ -140,8 +140,8 @@ fn the_flags_select_flows(mesh: &Mesh, relay: &Hubble) {
     assert!(recent.len() > 3 && are_merged(&recent), "{recent:?}");
     let others = relay.lines(&["observe", "--all", "--not", "--pod", "shop/client-b2"]);
     assert!(others.iter().all(|line| !line.contains("client-b2")), "{others:?}");
-    let (is_success, error) = relay.run(&["observe", "--http-status", "500"]);
-    assert!(!is_success && error.contains("no HTTP status"), "{error}");
+    let (is_success, error) = relay.run(&["observe", "--trace-id", "0af7651916cd43dd8448eb211c80319c"]);
+    assert!(!is_success && error.contains("trace"), "{error}");
 
     let following = relay.follow(&["--from-pod", "shop/client-b2", "--to-pod", "shop/web-b1"]);
     wait_until("new flows", || {

@@ -125,8 +125,7 @@ fn the_flags_select_flows(agent: &Agent) {
     }
 
     for (flags, expected) in [
-        (&["--http-status", "500"][..], "no HTTP status"),
-        (&["--cel-expression", "_flow.l7.http.code == 500"], "Layer7 has no field http"),
+        (&["--cel-expression", "_flow.l7.smtp.code == 500"][..], "Layer7 has no field smtp"),
         (&["--snat-ip", "10.0.0.1"], "no translated source address"),
         (&["--type", "trace:from-endpoint"], "no traces of arriving packets"),
     ] {
