@@ -460,7 +460,7 @@ struct HubbleArgs {
         help_heading = "Hubble"
     )]
     redacts_queries: bool,
-    /// Headers of HTTP whose values flows show, separated by commas
+    /// Show the values of these HTTP headers in flows, separated by commas
     #[arg(
         long = "hubble-redact-http-headers-allow",
         env = "LANDBRIDGE_AGENT_HUBBLE_REDACT_HTTP_HEADERS_ALLOW",

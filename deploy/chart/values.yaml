@@ -155,7 +155,7 @@ hubble:
       # Leave the queries of URLs out of flows
       urlQuery: true
       headers:
-        # The headers whose values flows show, such as `[User-Agent, traceparent]`
+        # Show the values of these headers in flows, such as `[User-Agent, traceparent]`
         allow: []
   relay:
     # Serve the flows of all nodes to `hubble` and other clients: TCP port 4245 of the apiservers, and the service `hubble-relay`.

@@ -61,7 +61,7 @@ pub struct Options {
     pub dns_denial: DnsDenial,
     /// Whether flows have the queries of URLs.
     pub shows_queries: bool,
-    /// The headers whose values flows have, in lower case.
+    /// Flows show the values of these headers. The names are lower case.
     pub shown_headers: Vec<String>,
 }
 

@@ -149,7 +149,7 @@ impl Intercepted {
         )
     }
 
-    /// The address of the pod whose rules apply.
+    /// The address of the local pod: the server for ingress, the client for egress.
     pub const fn pod(&self) -> IpAddr {
         if self.is_ingress { self.server.ip() } else { self.client.ip() }
     }

@@ -31,7 +31,7 @@ pub fn policy_with(app: &str, direction: &str, rules: &Value) -> String {
 #[derive(Debug)]
 pub struct Client(pub BufReader<TcpStream>);
 
-/// A request or a response whose body has a `Content-Length`.
+/// A request or a response with a `Content-Length`.
 #[derive(Debug, Default)]
 pub struct Message {
     pub head: String,

@@ -36,7 +36,7 @@ pub(super) struct RuleSet {
     /// Until [`RuleSet::number_cidrs`] turns them into `blocks` and more `rules`.
     pub(super) by_address: AddressRules,
     blocks: BTreeMap<IpPrefix, BlockEntry>,
-    /// Those of `rules` whose packets go through the proxy.
+    /// The entries of `rules` that send packets to the proxy.
     proxied: BTreeMap<PolicyKey, Proxied>,
     /// The selectors among the peers of `rules`.
     pub(super) selectors: BTreeSet<DnsPattern>,

@@ -64,7 +64,7 @@ struct Session {
     has_requests: AtomicBool,
 }
 
-/// A request whose response has not ended. Dropping it reports the outcome.
+/// A request in flight. Dropping it reports the outcome.
 struct Exchange {
     session: Arc<Session>,
     pending: Option<(Pending, Outcome)>,

@@ -21,7 +21,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Resource {
     Connections,
-    /// Requests of HTTP whose response has not ended.
+    /// HTTP requests in flight.
     Requests,
     /// Frames of Kafka in memory.
     RequestBytes,

@@ -214,10 +214,10 @@ fn flow_flags() -> Vec<Flag> {
         flow(
             "http-path",
             "REGEX",
-            "Show flows of HTTP whose path matches, such as '^/api/'",
+            "Show HTTP flows with a matching path, such as '^/api/'",
             |filter, value| text(&mut filter.http_path, value),
         ),
-        flow("http-url", "REGEX", "Show flows of HTTP whose URL matches", |filter, value| {
+        flow("http-url", "REGEX", "Show HTTP flows with a matching URL", |filter, value| {
             text(&mut filter.http_url, value)
         }),
         flow("ip-version", "VERSION", "Show flows of IPv4 or IPv6", ip_version),

@@ -11,7 +11,7 @@
 //! - The proxy opens a second connection, with the address of the client and a port of its own. Both are tracked at the pod, and
 //!   are [marked](landbridge_bpf_maps::ConnectionEntry::PROXIED), so that their packets find the proxy.
 //! - It sends from the pod's interface. So it gets no further than the pod's rules for layers 3 and 4, and the server's policy sees
-//!   the client. It can connect only to pods with ingress rules for layer 7, or whose policies allow the address.
+//!   the client. It can connect to a pod only if that has layer 7 ingress rules, or allows the source address.
 //! - Between two pods of a node, a connection can pass it twice. The destination MAC address of its packets says for which side.
 
 use aya_ebpf::{

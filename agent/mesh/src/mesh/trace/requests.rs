@@ -10,7 +10,7 @@ use crate::{Mesh, PolicyLookup, Request, RequestTarget, RuleList};
 const MAX_LISTED: usize = 5;
 
 impl Mesh {
-    /// Checks the rules for layer 7 of a pod whose policies allow a connection. `None` if they have none for it.
+    /// Checks a request against the layer 7 rules of a pod. Returns `None` if no such rule applies to the connection.
     pub(super) fn proxy_step(
         &self,
         (endpoint, direction): (&Endpoint, Direction),

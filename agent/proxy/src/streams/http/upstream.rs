@@ -148,7 +148,7 @@ impl State {
 
 fn failure(error: hyper::Error, is_http2: bool) -> Failure {
     match error.source().and_then(|source| source.downcast_ref::<h2::Error>()) {
-        // The server has not looked at the request (RFC 9113, section 8.7).
+        // The server has not processed the request, so the client may retry it (RFC 9113, section 8.7).
         Some(cause)
             if cause.is_go_away() && cause.is_remote() && cause.reason() == Some(h2::Reason::NO_ERROR) =>
         {

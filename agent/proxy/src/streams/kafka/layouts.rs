@@ -1,6 +1,6 @@
 //! The fields of the messages that the proxy reads or writes (`common/message/*.json` of Kafka 4.4).
 //!
-//! Newer versions of several APIs have IDs in place of the names of topics. Clients are told that the broker lacks those.
+//! Newer versions of several APIs use topic IDs instead of names. The proxy hides these versions from clients.
 
 use landbridge_kvstore_schema::KafkaApi;
 
@@ -65,7 +65,7 @@ macro_rules! layout {
     };
 }
 
-/// Topics whose partitions have an error and nothing else.
+/// A list of topics with only an error code for each partition.
 const ERRORS: Field = all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Error)]))]));
 const OFFSETS: Kind = Topics(&[
     all(Name),

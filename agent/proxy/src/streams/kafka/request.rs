@@ -19,7 +19,7 @@ const GROUP_AUTHORIZATION_FAILED: i16 = 30;
 const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
 const UNSUPPORTED_VERSION: i16 = 35;
 const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: i16 = 53;
-/// The last version of `ApiVersions` whose response the proxy reads, and the first flexible one.
+/// The highest version of `ApiVersions` that the proxy parses, and its first flexible version.
 const API_VERSIONS_MAX: i16 = 4;
 const API_VERSIONS_FLEXIBLE: i16 = 3;
 const METADATA: KafkaApi = KafkaApi(3);
@@ -129,7 +129,7 @@ fn detached(topic: &Topic) -> Topic {
     topic
 }
 
-/// Takes a fetch out of its session, whose topics the request does not name. The client then names them all (KIP-227).
+/// Turns off the fetch session (KIP-227), so that the client names all topics in each request.
 ///
 /// One with a session from before gets `FETCH_SESSION_ID_NOT_FOUND`. The session is in the first piece, at a position.
 fn end_session(pieces: &mut Vec<Bytes>, at: usize) -> Option<()> {

@@ -6,7 +6,7 @@ use super::*;
 use crate::rules::tests::access;
 use crate::streams::kafka::layouts::{Field, Kind};
 
-/// Writes a structure whose lists have these topics, each with two partitions.
+/// Writes a structure. Each list gets these topics, with two partitions each.
 fn write(out: &mut Vec<u8>, format: Format, fields: &[Field], topics: &[&str]) {
     let len = |out: &mut Vec<u8>, len: usize, width| {
         if format.is_flexible {
