@@ -77,7 +77,8 @@ fn each_pair_of_ways_to_a_server_works_at_once_in_both_orders() {
     }
     let mut mesh = masquerade::start("meeting", 2, Routing::Overlay);
     let (pod, wan) = (mesh.a.pods[0].clone(), mesh.lab.host("wan").unwrap());
-    let mut ports = 40_000..;
+    // Below the ports that the kernel chooses: the client may be a server, too. Above aliases and node ports in use.
+    let mut ports = 32_000..;
     for family in 0..2 {
         let of = |pod: &Pod| (pod.host.clone(), masquerade::both(pod)[family]);
         let node = mesh.a.host.node_addresses().unwrap().underlay()[family];
