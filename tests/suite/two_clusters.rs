@@ -266,15 +266,17 @@ fn a_drained_cluster_gets_no_new_connections_and_no_request_fails() {
     let refused = clusterctl(&mesh, &["drain", "b"]);
     let reason = String::from_utf8_lossy(&refused.stderr);
     assert!(refused.status.code() == Some(6) && reason.contains("shop/vault"), "{refused:?}");
-    let drained = clusterctl(&mesh, &["drain", "b", "--over", "4s", "--force"]);
+    let drained = clusterctl(&mesh, &["drain", "b", "--over", "4s", "--force", "--wait"]);
     assert!(drained.status.success(), "{drained:?}");
-    let end = mesh.status("b").unwrap()["drains"][0]["completeMillis"].as_u64().unwrap();
-    let limit = SystemTime::UNIX_EPOCH + Duration::from_millis(end) + Duration::from_secs(1);
+    let limit = SystemTime::now();
     let only_a_answers = |load: &Load, since: SystemTime| {
         let has_results = |seen: &Requests| seen.since(since).sent() >= 2 * MIN_REQUESTS;
         load.wait_until("requests after the drain", TIMEOUT, has_results).unwrap();
         let requests = load.requests().unwrap();
-        assert_eq!(requests.since(since).clusters().into_iter().collect::<Vec<_>>(), ["a"]);
+        let recent = requests.since(since);
+        let of_b = recent.iter().filter(|request| request.cluster() == Some("b"));
+        let late: Vec<_> = of_b.filter_map(|request| request.sent_at().duration_since(since).ok()).collect();
+        assert!(late.is_empty(), "b has answered this long after the drain: {late:?}");
         assert_eq!(requests.since(start).failed(), 0, "{requests}");
     };
     for load in &loads {
