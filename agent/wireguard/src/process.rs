@@ -20,6 +20,8 @@ use crate::device::Device;
 
 /// How long a process without a device waits for a request.
 const IDLE_TIME: Duration = Duration::from_secs(10);
+/// It runs before other programs, as packets do in the kernel. Otherwise a busy node delays probes until it counts as dead.
+const NICE: i32 = -15;
 
 /// Run WireGuard in user space, for a node whose kernel has none
 ///
@@ -51,6 +53,8 @@ pub struct Args {
 /// # Errors
 /// If it cannot listen in its directory.
 pub fn run(args: &Args) -> anyhow::Result<()> {
+    // Without `CAP_SYS_NICE` this fails, and the weight of its container decides.
+    let _ = rustix::process::setpriority_process(None, NICE);
     let none = CapabilitySet::empty();
     set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
     set_no_new_privs(true)?;
