@@ -36,5 +36,5 @@ pub use policies::{normalise, policy_records};
 pub use publication::Publication;
 pub use publisher::{Publisher, PublisherHandle, Timing};
 pub use records::ClusterFacts;
-pub(crate) use session::published_key;
+pub(crate) use session::{problems_key, published_key};
 pub use state::PublisherState;

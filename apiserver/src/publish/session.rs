@@ -37,6 +37,12 @@ pub(crate) fn published_key() -> String {
     LandbridgeKey::new(Area::Lock, &["published"]).expect("the segment is valid").to_string()
 }
 
+/// Key of the first problems of the publisher, one in each line, for the status of the other replicas.
+pub(crate) fn problems_key() -> String {
+    LandbridgeKey::new(Area::Lock, &["problems"]).expect("the segment is valid").to_string()
+}
+const MAX_SHARED_PROBLEMS: usize = 100;
+
 /// TTL of the heartbeat. Readers wait for the next one this long.
 const HEARTBEAT_TTL: Duration = Duration::from_mins(2);
 /// How often the end of a delay is checked.
@@ -111,6 +117,8 @@ impl<'a> Session<'a> {
         self.write_heartbeat(&heartbeat).await?;
         let published = PublishedNames::of(&self.facts.origin.keyspace, &found);
         let mut is_announced = false;
+        let mut shared_problems =
+            self.client.get(&problems_key()).await?.map(|found| found.value.to_vec()).unwrap_or_default();
         let mut earlier = Some((published, Brake::default()));
         drop(found);
         let mut resyncs = interval(self.timing.resync_interval);
@@ -127,6 +135,19 @@ impl<'a> Session<'a> {
             if !is_announced && self.state.borrow().synced {
                 self.client.put(&published_key(), rfc3339(SystemTime::now()), None).await?;
                 is_announced = true;
+            }
+            let problems = self
+                .state
+                .borrow()
+                .problems
+                .iter()
+                .take(MAX_SHARED_PROBLEMS)
+                .cloned()
+                .collect::<Vec<_>>()
+                .join("\n");
+            if problems.as_bytes() != shared_problems {
+                shared_problems = problems.into_bytes();
+                self.client.put(&problems_key(), shared_problems.clone(), None).await?;
             }
             pass_seconds.observe(started.elapsed().as_secs_f64());
             loop {

@@ -15,6 +15,7 @@ use landbridge_kvstore_schema::{
 use super::super::AdminContext;
 use super::super::error::AdminError;
 use super::{PeerSnapshot, StatusSnapshot, response};
+use crate::publish::problems_key;
 
 impl AdminContext {
     /// Returns the current status of the cluster.
@@ -51,6 +52,13 @@ impl AdminContext {
         let certificates = self.pki.certificates().into_iter();
         let seconds = clock.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut other_problems = self.other_problems();
+        if !*self.is_publisher.borrow()
+            && let Some(found) = self.store.get(&problems_key()).await?
+        {
+            other_problems.extend(
+                String::from_utf8_lossy(&found.value).lines().map(|text| (&checks::OBJECTS, text.to_owned())),
+            );
+        }
         other_problems.extend(unreadable.into_iter().map(|text| (&checks::RECORDS, text)));
         let snapshot = StatusSnapshot {
             cluster: self.config.cluster().clone(),
