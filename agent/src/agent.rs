@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use landbridge_agent_mesh::{LocalNode, NodeRef, OtherCni, wireguard_mtu};
+use landbridge_agent_mesh::{LocalNode, NodeRef, OtherCni, ReturnProbe, wireguard_mtu};
 use landbridge_bpf_loader::maps::{Address, MAX_UPLINKS, NodeConfig, Uplink};
 use landbridge_bpf_loader::{ConnectedSockets, Datapath, DatapathOptions, Kernel};
 use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
 use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
-use landbridge_kvstore_schema::{Keyspace, Node, Origin, RecordName};
+use landbridge_kvstore_schema::{EdgeReport, Keyspace, Node, Origin, RecordName};
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
@@ -31,6 +31,8 @@ use crate::datapath::reconciler::{self, Inputs, Outputs, Reconciler};
 use crate::datapath::state_dir::StateDir;
 use crate::datapath::view::{NodeView, SyncStatus};
 use crate::datapath::writer::NetworkChanged;
+use crate::edge::prefilter::PrefilterWriter;
+use crate::edge::{Acceleration, return_path};
 use crate::encryption::{self, DeviceSettings, Encryptor};
 use crate::flows::flow::FlowResolver;
 use crate::flows::monitor::Monitor;
@@ -87,6 +89,8 @@ pub struct Agent {
     drained_sockets: DrainedSockets,
     outliers: OutlierDetector,
     encryptor: Encryptor,
+    prefilter: PrefilterWriter,
+    return_path: (watch::Receiver<Vec<ReturnProbe>>, watch::Sender<Option<bool>>),
     handover: Option<HandoverServer>,
     slow_start_file: SlowStartFile,
     node_api: (NodeService, NodeSocket),
@@ -190,6 +194,10 @@ impl Agent {
         let connected = Arc::new(datapath.take_sockets().context("the socket map is in use")?);
         let usage = datapath.take_usage().context("the usage of the maps has a reader")?;
         let events = datapath.take_events().context("the events have a reader")?;
+        let (prefilter, desired_prefilter, prefilter_state) =
+            PrefilterWriter::new(datapath.take_prefilter().context("the prefilter has a writer")?);
+        let ((return_probes, probes), (return_path, has_return_path)) =
+            (watch::channel(Vec::new()), watch::channel(None));
 
         let proxy = (config.proxy_folder(), config.proxy.clone());
         let proxy =
@@ -257,6 +265,8 @@ impl Agent {
             ports: config.ports,
             other_cni: config.other_cni,
             localhost_node_ports: config.services.localhost_node_ports,
+            dsr: config.edge.dsr(),
+            has_pacing: config.edge.bandwidth_manager,
             store: store_addresses(&config.store.endpoints),
         };
         let inputs = Inputs {
@@ -276,6 +286,8 @@ impl Agent {
             announced,
             slow_starts,
             encryption: encryption_plans,
+            prefilter: desired_prefilter,
+            return_probes,
             socket_checks,
             pass_duration: register_pass_duration(&mut registry),
         };
@@ -303,6 +315,13 @@ impl Agent {
             drained_connections,
             unread_peers: direct_peers.as_ref().map(DirectPeers::problems),
             encryption,
+            edge: EdgeReport {
+                needs_xdp: config.edge.acceleration == Acceleration::Native,
+                forwarding_mode: config.edge.forwarding_mode,
+                ..EdgeReport::default()
+            },
+            prefilter: prefilter_state,
+            has_return_path,
             audited,
             audits_only_host: !config.policy_audit_mode,
             maps: MapPressure::new(usage, config.map_sizes)?,
@@ -322,6 +341,8 @@ impl Agent {
             drained_sockets,
             outliers,
             encryptor,
+            prefilter,
+            return_path: (probes, return_path),
             handover,
             slow_start_file,
             prober,
@@ -387,6 +408,9 @@ impl Agent {
         tasks.spawn_cancellable("drained backends", async move { self.drained_sockets.run().await });
         tasks.spawn_cancellable("outlier detection", async move { self.outliers.run().await });
         tasks.spawn_cancellable("encryption", self.encryptor.run(self.client.clone()));
+        tasks.spawn_cancellable("prefilter", async move { self.prefilter.run().await });
+        let (probes, result) = self.return_path;
+        tasks.spawn_cancellable("return path", async move { return_path::run(probes, result).await });
         if let Some(handover) = self.handover {
             tasks.spawn_cancellable("handover to the proxy", async move { Ok(handover.run().await?) });
         }

@@ -83,6 +83,7 @@ impl CleanupArgs {
             routes::apply(&netlink, routes::MAIN_TABLE, RouteChange::Remove(destination, route)).await?;
         }
         address_announcer::clean_up(&netlink).await?;
+        netlink.remove_fair_queues().await?;
         netlink.remove_link(OVERLAY_INTERFACE).await?;
         crate::encryption::clean_up(&netlink).await?;
         // The proxy ends without it.

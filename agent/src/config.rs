@@ -19,6 +19,7 @@ use landbridge_kvstore_schema::{
 use landbridge_proxy::control::{DnsDenial, Folder, Options};
 
 use crate::cni::installation::CniDirs;
+use crate::edge::{Acceleration, EdgeArgs};
 use crate::encryption::WireGuardMode;
 use crate::host::node_network::Routing;
 use crate::server::{HubbleConfig, ServerConfig};
@@ -244,6 +245,9 @@ pub struct Args {
     dns_denial: DnsDenial,
     #[command(flatten)]
     encryption: EncryptionArgs,
+
+    #[command(flatten)]
+    edge: EdgeArgs,
 
     /// How BPF programs attach to network interfaces
     #[arg(
@@ -601,6 +605,7 @@ pub struct Config {
     pub(crate) host_policies: HostPolicyArgs,
     pub proxy: Options,
     pub(crate) encryption: EncryptionArgs,
+    pub(crate) edge: EdgeArgs,
     /// Limit of the events that each CPU reports.
     pub events_per_second: NonZeroU32,
     pub server: ServerConfig,
@@ -647,6 +652,8 @@ impl Config {
             | flag(self.is_beside_kube_proxy, NodeConfig::BESIDE_KUBE_PROXY)
             | flag(self.other_cni == OtherCni::Migration, NodeConfig::MIGRATION)
             | flag(self.other_cni == OtherCni::Chained, NodeConfig::CHAINED)
+            | flag(self.edge.acceleration != Acceleration::Disabled, NodeConfig::XDP)
+            | flag(self.ports.tunnel_protocol == TunnelProtocol::Geneve, NodeConfig::GENEVE)
     }
 }
 
@@ -669,6 +676,7 @@ impl TryFrom<Args> for Config {
             (false, true) => OtherCni::Chained,
             (true, true) => bail!("--chained: a migration replaces the other CNI; leave out --migration"),
         };
+        args.edge.check(other_cni)?;
         let is_beside_kube_proxy = chained || !kube_proxy_replacement;
         let issued = args.token.map(|token| (args.certificate_url, token));
         let (certificate, key) = if issued.is_some() {
@@ -731,6 +739,7 @@ impl TryFrom<Args> for Config {
                 shown_headers: args.hubble.shown_headers.iter().map(|name| name.to_lowercase()).collect(),
             },
             encryption: args.encryption,
+            edge: args.edge,
             events_per_second: args.hubble.events_per_second,
             server: args.hubble.config(),
             map_sizes,

@@ -8,6 +8,7 @@
 //!  store ─┐        ▼ └──────────── flows ◄── events of the BPF programs
 //!         ├──► datapath ─► BPF maps, routes
 //!  health ┘        ├─────► services ─► load balancers, sockets of pods
+//!                  ├─────► edge ─────► prefilter
 //!                  ├─────► encryption ─► WireGuard
 //!                  └─────► status ───► store, metrics
 //! ```
@@ -27,9 +28,11 @@ pub mod config;
 pub mod server;
 
 pub mod cni;
+mod edge;
 mod encryption;
 pub mod flows;
 mod services;
+
 mod status;
 
 mod datapath;

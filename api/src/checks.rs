@@ -187,6 +187,19 @@ ExternalIP, or the address in its annotation landbridge.io/public-address. Both 
 A node changes its key only when all nodes that it reaches have learned the next one. For that, their agents have to run, and
 their cluster has to read the store of this one."
 
+    XDP "M0315" Nodes "uplinks have XDP where it is required"
+    "With loadBalancer.acceleration=native, each uplink should have the XDP program. This one has not. Its traffic goes on, in tc.
+
+Another XDP program is left alone: `ip link show` names it. Many drivers need a smaller MTU, or half of their queues free
+(`ethtool -L`). Restart the agent after a change. With best-effort, such an interface is no problem."
+
+    RETURN_PATH "M0316" Nodes "the network forwards direct replies"
+    "With direct server return, the node of a backend replies with the address of the service. The network drops such packets,
+so clients outside get no answer from backends on other nodes than the one that they call.
+
+Clouds check the source of packets. Switch that off for the nodes (AWS: source/destination check; Google Cloud: canIpForward;
+Azure: IP forwarding; OpenStack: allowed address pairs), or use the forwarding mode snat."
+
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Changes in the other cluster do not arrive. Traffic to it continues as long as its nodes respond.
 

@@ -26,6 +26,7 @@ pub mod namespace;
 pub mod node;
 pub mod pod;
 mod policy;
+mod prefilter;
 pub mod service;
 pub mod service_cidr;
 mod service_export;
@@ -49,6 +50,7 @@ pub use namespace::Namespace;
 pub use node::Node;
 pub use pod::{Pod, PodLabels, Readiness};
 pub use policy::{Effect, NamedPolicy, PolicyKind, PolicyName};
+pub use prefilter::Prefilter;
 pub use service::{
     AddressCondition, ClusterIps, LoadBalancer, RequestedAddress, RequestedNodePort, Service, ServicePort,
     TargetPort, TrafficDistribution,

@@ -102,6 +102,15 @@ loadBalancer:
   pool: []
   # Whether services without a `loadBalancerClass` get them. If not, only services with `landbridge.io/l2-announcer` do.
   isDefault: true
+  # `native` forwards clients of node ports and load balancers in XDP, and reports uplinks without it. `best-effort` accepts those
+  acceleration: disabled
+  # How such clients reach backends on other nodes: `snat`, `dsr` (direct server return), or `hybrid` (`dsr` for TCP only)
+  mode: snat
+  # Connected clusters that take part in direct server return. They have to name this one, too
+  dsrClusters: []
+bandwidthManager:
+  # Pace new pods with `kubernetes.io/egress-bandwidth`. The uplinks get the queueing discipline fq
+  enabled: false
 socketLB:
   # Select backends for pods in packets, and not when they connect. Service meshes with sidecars, such as Istio, need it
   hostNamespaceOnly: false

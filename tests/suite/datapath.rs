@@ -34,3 +34,4 @@ mod trial;
 mod versions;
 mod vlan;
 mod without_offloads;
+mod xdp;

@@ -10,6 +10,7 @@ use landbridge_lab::{GuestKernel, Programs};
 
 const LOAD: &str = "datapath::settings::the_verifier_accepts_all_programs";
 const PACKETS: &str = "kernels::guest::connected_clusters_pass_packets";
+const EDGE: &str = "edge::guest::virtio_net_has_xdp_and_pods_are_paced";
 const GENEVE: &str = "encryption::geneve_replaces_vxlan_with_and_without_encryption";
 
 /// Runs a shell script in a virtual machine, with `$0` set to `program`. Fails unless it succeeds.
@@ -66,6 +67,16 @@ fn geneve_works_on_6_1() {
 #[test]
 fn geneve_works_on_6_12() {
     assert_passes("6.12", GENEVE);
+}
+
+#[test]
+fn xdp_and_pacing_work_on_6_1() {
+    assert_passes("6.1", EDGE);
+}
+
+#[test]
+fn xdp_and_pacing_work_on_6_12() {
+    assert_passes("6.12", EDGE);
 }
 
 #[test]

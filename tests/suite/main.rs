@@ -9,6 +9,7 @@ mod datapath;
 mod direct_peers;
 mod dns_policies;
 mod documents;
+mod edge;
 mod encryption;
 mod etcd;
 mod external_etcd;

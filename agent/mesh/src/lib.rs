@@ -34,6 +34,7 @@ mod encryption;
 
 mod health;
 mod policy;
+mod prefilter;
 
 mod nodes;
 
@@ -56,8 +57,8 @@ pub use maps::{MapContents, MapWrite, ServiceSpec};
 pub use mesh::{
     AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, FirstPacket,
     HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NodeChange, Obstacle, OtherCni, Part, Pass,
-    PassScope, Preview, Question, SeenConnection, Sender, ServiceAddressError, Step, StepKind, UnknownPart,
-    Way,
+    PassScope, Preview, Question, ReturnProbe, SeenConnection, Sender, ServiceAddressError, Step, StepKind,
+    UnknownPart, Way,
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};
@@ -66,8 +67,10 @@ pub use policy::{
     Allowed, HttpMatcher, NameSelector, NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch,
     PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList,
 };
+pub use prefilter::Prefilter;
 pub use problem::{ApplyError, Problem};
 pub use services::drains::DrainedBackend;
+pub use services::dsr::DsrSettings;
 pub use services::outliers::{CalledService, Outliers};
 pub use services::reserved_ports::PortSettings;
 pub use services::slow_start::SlowStarts;

@@ -4,6 +4,7 @@ mod address_names;
 mod apply;
 mod block_users;
 mod changes;
+mod edge;
 mod encryption;
 mod faults;
 mod hosts;
@@ -29,6 +30,7 @@ use crate::nodes::ipcache::Ipcache;
 use crate::nodes::numbers::NodeNumbers;
 use crate::nodes::topology::{MeshNode, Topology};
 use crate::policy::Policies;
+use crate::prefilter::PrefilterLists;
 use crate::records::Records;
 use crate::services::node_ports;
 use crate::services::reserved_ports::{PortSettings, ReservedPorts};
@@ -36,14 +38,15 @@ use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
 use crate::{
-    ApplyError, CalledService, DrainedBackend, Encryption, MacAddress, MapContents, MapLimits, PathMtus,
-    PathQuality, Problem, ProxyRules, Reachability,
+    ApplyError, CalledService, DrainedBackend, DsrSettings, Encryption, MacAddress, MapContents, MapLimits,
+    PathMtus, PathQuality, Problem, ProxyRules, Reachability,
 };
 
 pub use address_names::AddressName;
 use apply::PrivateKeys;
 use block_users::BlockUsers;
 use changes::Changes;
+pub use edge::ReturnProbe;
 pub use faults::{ClusterPart, Part, UnknownPart};
 pub use hosts::HostSettings;
 use hosts::Hosts;
@@ -84,6 +87,10 @@ pub struct Mesh {
     services: BTreeMap<NamespacedName, LocalService>,
     policies: Policies,
     hosts: Hosts,
+    dsr: DsrSettings,
+    prefilters: PrefilterLists,
+    /// The last known servers of the Kubernetes API.
+    api_servers: Vec<IpAddr>,
     encryption: Encryption,
     /// As of the last pass.
     proxy_rules: Arc<ProxyRules>,
@@ -154,6 +161,9 @@ impl Mesh {
             services: BTreeMap::new(),
             policies: Policies::default(),
             hosts: Hosts::new(actual),
+            dsr: DsrSettings::default(),
+            prefilters: PrefilterLists::new(),
+            api_servers: Vec::new(),
             proxy_rules: Arc::default(),
             service_cidrs: Vec::new(),
             node_addresses: BTreeSet::new(),
@@ -540,7 +550,7 @@ impl Mesh {
         let Self { local, own, reachability, quality, traffic, .. } = self;
         let reserved =
             ReservedPorts { ports: self.ports, topology, own: &self.node_addresses, store: &self.store };
-        Services { local, topology, own, remote, reachability, quality, traffic, reserved }
+        Services { local, topology, own, remote, reachability, quality, traffic, reserved, dsr: self.dsr() }
     }
 
     fn ipcache<'a>(&'a self, topology: &'a Topology) -> Ipcache<'a> {

@@ -103,6 +103,8 @@ pub enum Problem {
     NodePortRange { port: u16, range: NodePortRange },
     #[error("a migration is not finished, so not all policies hold: see clusterctl migrate")]
     Migration,
+    #[error("Prefilter objects have no effect behind another CNI, which has the uplinks: delete them")]
+    ChainedPrefilter,
     #[error(
         "{pods} pods were started without Landbridge, such as {example}, so no policy applies to them: delete them, then their \
          controllers create new ones"

@@ -16,6 +16,7 @@ pub(crate) mod backend_selection;
 pub(crate) mod backend_weights;
 mod changes;
 pub(crate) mod drains;
+pub(crate) mod dsr;
 pub(crate) mod failover;
 pub(crate) mod frontends;
 pub(crate) mod host_ports;
@@ -99,6 +100,8 @@ pub(crate) struct Services<'a> {
     pub(crate) quality: &'a PathQuality,
     pub(crate) traffic: &'a Traffic,
     pub(crate) reserved: ReservedPorts<'a>,
+    /// `None` beside another CNI.
+    pub(crate) dsr: Option<&'a dsr::DsrSettings>,
 }
 
 /// Label with the zone of a node (Kubernetes, "Well-Known Labels").
@@ -382,6 +385,7 @@ impl<'a> Services<'a> {
             }
         }
         Candidates {
+            dsr: self.dsr_backends(service, candidates.iter().map(|candidate| candidate.address)),
             backends: candidates,
             clusters,
             seed: crate::policy::hash(self.local.node.as_str().as_bytes()) as usize,

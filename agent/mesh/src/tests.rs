@@ -19,6 +19,7 @@ mod other_cni;
 mod outliers;
 mod policy;
 mod policy_explanation;
+mod prefilter;
 mod preview;
 mod record_order;
 mod services;

@@ -115,6 +115,10 @@ impl Endpoints {
         self.table.iter()
     }
 
+    pub(crate) fn is_any_paced(&self) -> bool {
+        self.iter().any(|record| record.paced_rate > 0)
+    }
+
     /// Returns the index of the host interface of each activated endpoint.
     pub(crate) const fn interfaces(&self) -> &BTreeMap<Attachment, u32> {
         &self.interfaces
@@ -183,10 +187,7 @@ impl Endpoints {
                 // Wait for all records, because the `PodCIDR` may have changed.
                 PendingRequest::Allocate(new, reply) => {
                     match mesh.pod(&new.pod).filter(|found| mesh.is_complete() && has_uid(found, &new.uid)) {
-                        Some(published) => {
-                            let mtu = datapath.network().pod_mtu;
-                            drop(reply.send(self.allocate(new, published, mtu)));
-                        }
+                        Some(published) => drop(reply.send(self.allocate(new, published, datapath))),
                         None => self.pending.push(PendingRequest::Allocate(new, reply)),
                     }
                 }
@@ -224,7 +225,7 @@ impl Endpoints {
         &mut self,
         NewEndpoint { attachment, pod, chained, .. }: NewEndpoint,
         published: &LocalPod,
-        mtu: u32,
+        datapath: &DatapathWriter,
     ) -> Result<Allocation, EndpointError> {
         if let Some(cidr) = self.next_cidr {
             return Err(EndpointError::OldPodCidr(cidr));
@@ -235,14 +236,19 @@ impl Endpoints {
         let identity = published.identity;
         let record = self.table.allocate(&attachment, (&pod, chained), is_reserved)?;
         info!(%pod, address = %record.address, endpoint = record.id, identity, "endpoint allocated");
-        Ok(Allocation {
+        let mut allocation = Allocation {
             addresses: record.addresses(network),
             gateways: network.routers(),
             host_interface: record.host_interface.clone(),
-            mtu,
+            mtu: datapath.network().pod_mtu,
             identity,
             rate_limits: published.rate_limits,
-        })
+        };
+        // What is paced, the plugin does not limit.
+        let paced_rate =
+            if datapath.can_pace() { std::mem::take(&mut allocation.rate_limits.egress) } else { 0 };
+        self.table.pace(&attachment, paced_rate);
+        Ok(allocation)
     }
 
     async fn activate(
@@ -255,7 +261,7 @@ impl Endpoints {
         let (name, id, pod) = (record.host_interface.clone(), record.id, record.pod());
         let interface = self.netlink.existing(&name).await?;
         // First the programs: they drop every packet until the maps have the endpoint.
-        datapath.attach_endpoint(&name)?;
+        datapath.attach_endpoint(record)?;
         block_in_place(|| self.table.activate(attachment, activation))?;
         self.interfaces.insert(attachment.clone(), interface.index);
         self.is_changed = true;
@@ -343,7 +349,7 @@ impl Endpoints {
             if let Some(interface) = self.netlink.interface(&record.host_interface).await? {
                 let before = self.interfaces.insert(record.attachment.clone(), interface.index);
                 if before.is_some_and(|before| before != interface.index) {
-                    datapath.attach_endpoint(&record.host_interface)?;
+                    datapath.attach_endpoint(&record)?;
                 }
                 self.is_changed |= before != Some(interface.index);
                 continue;
@@ -373,7 +379,7 @@ impl Endpoints {
 
     fn attach_programs(&self, datapath: &mut DatapathWriter) -> Result<(), EndpointError> {
         for record in self.table.iter() {
-            if let Err(error) = datapath.attach_endpoint(&record.host_interface) {
+            if let Err(error) = datapath.attach_endpoint(record) {
                 let error = chain(&error);
                 warn!(pod = %record.pod(), endpoint = record.id, error, "endpoint keeps its previous programs");
             }

@@ -29,7 +29,7 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
     EncryptionPlan, HealthCheck, LocalNode, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope,
-    Problem, Reachability, SlowStarts,
+    Prefilter, Problem, Reachability, ReturnProbe, SlowStarts,
 };
 use landbridge_bpf_loader::{Datapath, DatapathError};
 use landbridge_daemon::chain;
@@ -52,7 +52,7 @@ use crate::datapath::view::{NodeState, Query, SyncStatus};
 use crate::datapath::writer::{DatapathWriter, NetworkChanged};
 use crate::health::{Health, TargetAddresses, Targets};
 use crate::host::netlink::{Netlink, Notifications};
-use crate::host::node_network::{NodeNetwork, Uplinks};
+use crate::host::node_network::{NodeNetwork, Routing, Uplinks};
 use crate::host::routes::{Route, RouteTable};
 use crate::store::feeds::{PREFIXES, StoreEvent};
 
@@ -143,6 +143,9 @@ pub(crate) struct Outputs {
     pub(crate) slow_starts: watch::Sender<SlowStarts>,
     /// `None` before the store is read.
     pub(crate) encryption: watch::Sender<Option<Arc<EncryptionPlan>>>,
+    /// `None` before the store is read.
+    pub(crate) prefilter: watch::Sender<Option<Prefilter>>,
+    pub(crate) return_probes: watch::Sender<Vec<ReturnProbe>>,
     /// Each new value starts a check for sockets with a stale backend.
     pub(crate) socket_checks: watch::Sender<()>,
     pub(crate) pass_duration: Histogram,
@@ -162,6 +165,8 @@ pub(crate) struct Node {
     pub(crate) ports: landbridge_agent_mesh::PortSettings,
     pub(crate) other_cni: landbridge_agent_mesh::OtherCni,
     pub(crate) localhost_node_ports: bool,
+    pub(crate) dsr: landbridge_agent_mesh::DsrSettings,
+    pub(crate) has_pacing: bool,
     /// Where this agent reaches the store.
     pub(crate) store: BTreeSet<SocketAddr>,
 }
@@ -174,13 +179,20 @@ impl Reconciler {
     pub(crate) async fn start(node: Node, inputs: Inputs, outputs: Outputs) -> anyhow::Result<Self> {
         heap::configure();
         let netlink = Arc::new(node.netlink);
-        let mut datapath =
-            DatapathWriter::new(node.datapath, Arc::clone(&netlink), node.network, node.uplinks).await?;
+        let mut datapath = DatapathWriter::new(
+            node.datapath,
+            Arc::clone(&netlink),
+            node.network,
+            node.uplinks,
+            node.has_pacing,
+        )
+        .await?;
         let took_over = !datapath.maps().nodes.is_empty() || !datapath.maps().services.is_empty();
         let keyspace = Keyspace::state(node.local.cluster.clone());
         let audit_mode = node.policy_audit_mode;
         let endpoints =
             Endpoints::restore(node.endpoints, keyspace, netlink, audit_mode, &mut datapath).await?;
+        datapath.check_queues(endpoints.is_any_paced()).await;
         let slow_starts = outputs.slow_starts.borrow().clone();
         let mut reconciler = Self {
             mesh: Mesh::new(node.local, datapath.maps())
@@ -190,6 +202,7 @@ impl Reconciler {
                 .with_other_cni(node.other_cni)
                 .with_link_mtu(node.network.link_mtu())
                 .with_host_settings(node.host_policies)
+                .with_dsr(node.dsr)
                 .with_slow_starts(slow_starts)
                 .with_localhost_node_ports(node.localhost_node_ports),
             endpoints,
@@ -244,6 +257,7 @@ impl Reconciler {
                 }
                 Some((kind, reply)) = inputs.wireguard.recv() => {
                     self.mesh.set_wireguard(kind);
+                    self.datapath.check_queues(self.endpoints.is_any_paced()).await;
                     drop(reply.send(self.datapath.attach_wireguard()));
                     false
                 }
@@ -445,6 +459,7 @@ impl Reconciler {
         self.datapath.check_overlay().await?;
         self.datapath.check_kernel_parameters(self.endpoints.network().has_ipv6());
         self.datapath.make_room_for_sockets();
+        self.datapath.check_queues(self.endpoints.is_any_paced()).await;
         self.check_addresses().await?;
         self.check_pod_cidr()?;
         let checked = self.endpoints.delete_without_interface(&mut self.datapath).await;
@@ -491,6 +506,10 @@ impl Reconciler {
                 }
                 send_if_changed(&self.outputs.health_checks, self.mesh.health_checks());
                 send_if_changed(&self.outputs.announced, self.mesh.announced_here());
+                send_if_changed(&self.outputs.prefilter, Some(self.mesh.prefilter()));
+                if self.datapath.network().routing == Routing::Overlay {
+                    send_if_changed(&self.outputs.return_probes, self.mesh.return_probes());
+                }
             }
             if !self.faults.is_empty() {
                 self.refresh_faults().await;
@@ -527,7 +546,14 @@ impl Reconciler {
         // A check lists the sockets of all pods, which is expensive.
         self.are_sockets_stale |= pass.writes.iter().any(|write| self.datapath.maps().can_make_stale(write));
         let has_rules = self.proxy.as_mut().is_none_or(|proxy| proxy.publish(self.mesh.proxy_rules()));
-        let is_written = self.datapath.write_maps(&pass.writes) && has_rules;
+        let has_tunnel_ends = pass.scope != PassScope::Everything && pass.nodes.is_empty() || {
+            let written =
+                self.datapath.write_tunnel_ends(self.mesh.tunnel_sources(), &self.mesh.dsr_senders());
+            written
+                .inspect_err(|error| warn!(error = chain(error), "ends of tunnels not written, retrying"))
+                .is_ok()
+        };
+        let is_written = self.datapath.write_maps(&pass.writes) && has_rules && has_tunnel_ends;
         if !is_written || !self.proxy.as_mut().is_none_or(ProxyKeeper::confirm) {
             self.is_dirty = true;
             self.mesh.recompute();

@@ -3,6 +3,7 @@
 //! It compares with what the kernel has and writes only differences. A write that fails is logged once and
 //! repeated by the next pass.
 
+mod edge;
 mod faults;
 mod maps;
 
@@ -12,14 +13,15 @@ use std::sync::Arc;
 
 use landbridge_agent_mesh::{MapContents, MapLimits, MapWrite};
 use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps};
-use landbridge_bpf_maps::{Direction, Endpoint, Reason, TrafficCount};
+use landbridge_bpf_maps::{Address, Direction, Endpoint, Reason, TrafficCount};
 use landbridge_daemon::chain;
-use landbridge_kvstore_schema::{IpPrefix, MapUsage};
+use landbridge_kvstore_schema::{EdgeReport, IpPrefix, MapUsage};
 use tokio::task::block_in_place;
 use tracing::{info, warn};
 
+use self::edge::Queues;
 use self::maps::Maps;
-use crate::datapath::endpoints::record::Attachment;
+use crate::datapath::endpoints::record::{Attachment, EndpointRecord};
 use crate::datapath::faults::{DELAY_INTERFACE, DelayLine, FaultError, FaultMaps};
 use crate::host::netlink::{HostAddress, Netlink, NetlinkError};
 use crate::host::node_network::{
@@ -48,6 +50,9 @@ pub(crate) struct DatapathWriter {
     failed_writes: usize,
     /// Whether the last pass could keep plain packets from all nodes that need encryption.
     is_guarded: bool,
+    /// The keys of the map `DSR_SENDERS`. `None` if they have to be read.
+    dsr_senders: Option<BTreeSet<Address>>,
+    queues: Queues,
 }
 
 /// Drop counters and map usage.
@@ -56,6 +61,8 @@ pub(crate) struct DatapathStats {
     /// Dropped packets since the maps were created, by reason and direction.
     pub(crate) drops: Vec<(Reason, Direction, TrafficCount)>,
     pub(crate) maps: Vec<MapUsage>,
+    /// With the uplinks and the count of XDP.
+    pub(crate) edge: EdgeReport,
 }
 
 /// The network of the node has changed, so that the BPF programs no longer fit. The agent sets everything up again.
@@ -79,6 +86,7 @@ impl DatapathWriter {
         netlink: Arc<Netlink>,
         network: NodeNetwork,
         uplinks: Uplinks,
+        has_pacing: bool,
     ) -> anyhow::Result<Self> {
         let (maps, faults) = block_in_place(|| {
             let mut maps = Maps::read(datapath)?;
@@ -98,6 +106,8 @@ impl DatapathWriter {
             refused_routes: RouteTable::new(),
             failed_writes: 0,
             is_guarded: false,
+            dsr_senders: None,
+            queues: Queues::new(has_pacing),
         })
     }
 
@@ -339,8 +349,12 @@ impl DatapathWriter {
     }
 
     /// Attaches the programs that guard a pod's host interface.
-    pub(crate) fn attach_endpoint(&mut self, host_interface: &str) -> Result<(), DatapathError> {
-        block_in_place(|| self.maps.datapath.attach_endpoint(host_interface))
+    pub(crate) fn attach_endpoint(&mut self, record: &EndpointRecord) -> Result<(), DatapathError> {
+        let (datapath, EndpointRecord { host_interface, paced_rate, .. }) = (&mut self.maps.datapath, record);
+        block_in_place(|| {
+            datapath.attach_endpoint(host_interface)?;
+            if *paced_rate > 0 { datapath.pace_endpoint(host_interface, *paced_rate) } else { Ok(()) }
+        })
     }
 
     pub(crate) fn attach_wireguard(&mut self) -> Result<(), DatapathError> {
@@ -359,7 +373,13 @@ impl DatapathWriter {
 
     pub(crate) fn stats(&self) -> Result<DatapathStats, DatapathError> {
         let counts = block_in_place(|| self.maps.datapath.counts())?;
+        let accelerated = counts
+            .iter()
+            .filter(|(reason, ..)| *reason == Reason::ACCELERATED)
+            .map(|(.., count)| count.packets)
+            .sum();
+        let edge = EdgeReport { uplinks: self.uplink_reports(), accelerated, ..EdgeReport::default() };
         let drops = counts.into_iter().filter(|(reason, _, _)| reason.0 >= FIRST_DROP_REASON).collect();
-        Ok(DatapathStats { drops, maps: self.maps.usage() })
+        Ok(DatapathStats { drops, maps: self.maps.usage(), edge })
     }
 }

@@ -124,6 +124,11 @@ impl EchoSocket {
         self.is_ipv6 == address.is_ipv6()
     }
 
+    /// Waits until a new socket can send.
+    pub(crate) async fn writable(&self) -> io::Result<()> {
+        self.socket.writable().await
+    }
+
     /// Sends a request. `packet_len` is the length of its IP packet, which is filled up with zeros.
     pub(crate) fn send(&self, address: IpAddr, sequence: u16, packet_len: Option<u16>) -> io::Result<()> {
         let mut request = self.echo.request(sequence, &[], self.is_ipv6);

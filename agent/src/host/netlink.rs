@@ -1,5 +1,6 @@
 //! Netlink requests in one network namespace: the namespace of the thread that connected.
 
+mod fair_queue;
 mod notifications;
 mod proxy_neighbours;
 mod rate_limit;
@@ -24,6 +25,7 @@ use rtnetlink::{
 use rustix::io::Errno;
 use tokio_util::task::AbortOnDropHandle;
 
+pub(crate) use self::fair_queue::FairQueueError;
 pub(crate) use self::notifications::Notifications;
 pub(crate) use self::wireguard::KernelWireGuard;
 

@@ -13,7 +13,8 @@ use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
 use landbridge_daemon::metrics::metrics::histogram::{Histogram, exponential_buckets};
 use landbridge_daemon::metrics::{Registry, Unit, encode_certificates, encode_samples};
 use landbridge_kvstore_schema::{
-    ClusterName, ConnectErrors, EncryptionReport, NamespacedName, NodeReport, PathFault, PathReport,
+    ClusterName, ConnectErrors, EdgeReport, EncryptionReport, NamespacedName, NodeReport, PathFault,
+    PathReport,
 };
 use tokio::sync::watch;
 
@@ -134,6 +135,7 @@ fn encode_report(
     encode_peers(encoder, report, own_cluster)?;
     encode_failovers(encoder, report)?;
     encode_encryption(encoder, &report.encryption)?;
+    encode_edge(encoder, &report.edge)?;
 
     let certificate = report.certificate.map(|validity| ("agent".to_owned(), validity.from..=validity.until));
     encode_certificates(encoder, certificate.as_slice())?;
@@ -249,6 +251,24 @@ fn encode_encryption(encoder: &mut DescriptorEncoder<'_>, report: &EncryptionRep
         .map(|(labels, paths)| (labels, ConstGauge::new(i64::from(paths.oldest_handshake_seconds))));
     let help = "Longest time without a handshake with a node of a cluster, normally below 150 s";
     encode_samples(encoder, "landbridge_agent_wireguard_handshake_age", help, Some(&Unit::Seconds), ages)
+}
+
+fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt::Result {
+    let features = report.uplinks.iter().flat_map(|(name, uplink)| {
+        [("xdp", &uplink.xdp), ("pacing", &uplink.pacing)].into_iter().filter_map(move |(feature, state)| {
+            let labels = [("interface", name.clone()), ("feature", feature.to_owned())];
+            Some((labels, ConstGauge::new(i64::from(state.as_ref()?.is_ok()))))
+        })
+    });
+    let help = "Whether an uplink has XDP or pacing, if it should";
+    encode_samples(encoder, "landbridge_agent_uplink_feature", help, None, features)?;
+    let (help, packets) = ("Packets that XDP has forwarded", ConstCounter::new(report.accelerated));
+    encode_samples(encoder, "landbridge_agent_xdp_forwarded_packets", help, None, [([], packets)])?;
+    let (help, cidrs) = ("CIDRs that the node drops", ConstGauge::new(i64::from(report.prefilter_cidrs)));
+    encode_samples(encoder, "landbridge_agent_prefilter_cidrs", help, None, [([], cidrs)])?;
+    let help = "Whether the network forwards the replies of direct server return, if that is tested";
+    let is_open = report.has_return_path.map(|is_open| ([], ConstGauge::new(i64::from(is_open))));
+    encode_samples(encoder, "landbridge_agent_return_path", help, None, is_open)
 }
 
 fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {

@@ -15,8 +15,8 @@ use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
-    AppliedDrains, ClusterName, ConnectErrors, DrainedConnections, DropCount, EncryptionReport, IpPrefix,
-    LandbridgeRecord, NodeReport, ObjectName, PathReport, TunnelProtocol,
+    AppliedDrains, ClusterName, ConnectErrors, DrainedConnections, DropCount, EdgeReport, EncryptionReport,
+    IpPrefix, LandbridgeRecord, NodeReport, ObjectName, PathReport, TunnelProtocol,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -36,6 +36,8 @@ const MAX_CHANGE_RATE: u32 = 20_000;
 const MAX_MEASUREMENT_RATE: u32 = 200;
 /// The limit for measured values of all nodes together.
 const MAX_CLUSTER_MEASUREMENT_RATE: u32 = 1_000;
+/// The log has all of them.
+const MAX_PREFILTER_PROBLEMS: usize = 5;
 /// How long a report remains after the agent has crashed.
 const LEASE_TTL: Duration = Duration::from_secs(10);
 /// Longest wait for the reconciler.
@@ -74,6 +76,10 @@ pub(crate) struct ReportSources {
     pub(crate) aborted_connections: watch::Receiver<u64>,
     pub(crate) drained_connections: watch::Receiver<Option<DrainedConnections>>,
     pub(crate) encryption: watch::Receiver<EncryptionReport>,
+    /// With the settings.
+    pub(crate) edge: EdgeReport,
+    pub(crate) prefilter: watch::Receiver<PrefilterState>,
+    pub(crate) has_return_path: watch::Receiver<Option<bool>>,
     /// `None` with direct routing.
     pub(crate) tunnel_port: Option<u16>,
     pub(crate) tunnel_protocol: TunnelProtocol,
@@ -83,6 +89,14 @@ pub(crate) struct ReportSources {
     pub(crate) certificate_request: Option<watch::Receiver<String>>,
     /// The agent's certificate for the store. `None` without TLS.
     pub(crate) certificate: Option<CertificateState>,
+}
+
+/// What the map of the prefilter has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PrefilterState {
+    pub(crate) cidrs: u32,
+    /// One sentence each.
+    pub(crate) problems: Vec<String>,
 }
 
 impl Reporter {
@@ -204,7 +218,7 @@ impl Reporter {
 }
 
 impl ReportSources {
-    fn report(&mut self, DatapathStats { drops, maps }: DatapathStats) -> NodeReport {
+    fn report(&mut self, DatapathStats { drops, maps, edge }: DatapathStats) -> NodeReport {
         let status = self.view.status();
         let mut paths: BTreeMap<ClusterName, BTreeMap<ObjectName, PathReport>> = BTreeMap::new();
         let health = self.health.borrow();
@@ -238,6 +252,7 @@ impl ReportSources {
                 .iter()
                 .cloned()
                 .chain(self.unread_peers.iter().flat_map(|problems| problems.borrow().clone()))
+                .chain(self.prefilter.borrow().problems.iter().take(MAX_PREFILTER_PROBLEMS).cloned())
                 .collect(),
             failovers: BTreeMap::clone(&status.failovers),
             has_own_path_fault: health.quality.is_own_fault,
@@ -248,6 +263,13 @@ impl ReportSources {
             faults: Vec::new(),
             proxy: status.proxy,
             encryption: self.encryption.borrow().clone(),
+            edge: EdgeReport {
+                needs_xdp: self.edge.needs_xdp,
+                forwarding_mode: self.edge.forwarding_mode,
+                has_return_path: *self.has_return_path.borrow(),
+                prefilter_cidrs: self.prefilter.borrow().cidrs,
+                ..edge
+            },
             policy_audit_mode: self.audited.is_some() && !self.audits_only_host,
             host_policy_audit_mode: self.audited.is_some() && self.audits_only_host,
             audited: self.audited.as_ref().map_or(0, |audited| *audited.borrow()),
@@ -281,6 +303,7 @@ fn state(report: &NodeReport) -> NodeReport {
     let mut state = report.clone();
     state.applied_revision = 0;
     state.audited = state.audited.min(1);
+    state.edge.accelerated = state.edge.accelerated.min(1);
     for path in state.paths.values_mut().flat_map(BTreeMap::values_mut) {
         path.round_trip_micros = path.round_trip_micros.min(1);
         path.loss_percent = 0;

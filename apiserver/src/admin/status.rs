@@ -9,6 +9,7 @@
 
 pub(super) mod collect;
 mod drain_effects;
+mod edge;
 mod encryption;
 mod failovers;
 mod links;
@@ -141,6 +142,7 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         public_key: node.wireguard_public_key.clone(),
         key_waits_for: report.encryption.key_waits_for.clone(),
         encrypted_paths: if without_paths { Vec::new() } else { encryption::paths(report) },
+        edge: edge::status(&report.edge),
         applied_revision: report.applied_revision,
         paths,
         omitted_paths,

@@ -12,6 +12,8 @@ pub(crate) const SYNC_SLICES: &str = "service.cilium.io/global-sync-endpoint-sli
 pub(crate) const AFFINITY: [&str; 2] = ["service.cilium.io/affinity", "io.cilium/service-affinity"];
 /// Service: how a backend is selected, `random` (the default), `round-robin` or `maglev`.
 pub(crate) const ALGORITHM: &str = "service.cilium.io/lb-algorithm";
+/// Service: how clients outside reach backends on other nodes, `snat`, `dsr` or `hybrid`. Default: `loadBalancer.mode` of the chart.
+pub(crate) const FORWARDING_MODE: &str = "service.cilium.io/forwarding-mode";
 /// Service: the weight of each cluster, such as `a=90, b=10`.
 pub(crate) const WEIGHTS: &str = "landbridge.io/weights";
 /// Service: the order in which clients prefer clusters, such as `local, b, c`.

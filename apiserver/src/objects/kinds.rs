@@ -16,7 +16,7 @@ use self::Found::{Always, InManifests, InNewerApi, WithCrd};
 use self::Scope::{Cluster, Namespaced};
 use super::{
     CidrGroup, EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId, ObjectMap, Pod,
-    PolicyName, Service, ServiceCidr, ServiceExport, ServicePolicy, Warnings,
+    PolicyName, Prefilter, Service, ServiceCidr, ServiceExport, ServicePolicy, Warnings,
 };
 
 /// Generates [`Kind`], [`Object`] and [`Objects`] from the table.
@@ -179,6 +179,9 @@ kinds! {
     }
     cidr_groups: ObjectName => CidrGroup(CidrGroup) {
         CiliumCidrGroup: "cilium.io/v2", "CiliumCIDRGroup", "ciliumcidrgroups", Cluster, WithCrd, untyped CidrGroup::from_kubernetes;
+    }
+    prefilters: ObjectName => Prefilter(Prefilter) {
+        Prefilter: "landbridge.io/v1alpha1", "Prefilter", "prefilters", Cluster, WithCrd, untyped Prefilter::from_kubernetes;
     }
     service_exports: NamespacedName => ServiceExport(ServiceExport) {
         ServiceExport: "multicluster.x-k8s.io/v1beta1", "ServiceExport", "serviceexports", Namespaced, WithCrd,

@@ -11,6 +11,7 @@
 
 mod address_owners;
 mod affected;
+mod prefilters;
 mod stored_records;
 mod wanted_labels;
 
@@ -22,8 +23,9 @@ use std::time::SystemTime;
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    ClusterEndpointSlice, IpOrPrefix, Keyspace, Kind, Labels, LandbridgeRecord, LocalPod, LocalService,
-    NamespacedName, NodeKeys, NumericIdentity, ObjectName, Origin, Policy, RecordName,
+    ClusterEndpointSlice, ClusterName, IpOrPrefix, Keyspace, Kind, Labels, LandbridgeRecord, LocalPod,
+    LocalService, NamespacedName, NodeKeys, NumericIdentity, ObjectName, Origin, Policy, PrefilterRecord,
+    RecordName,
 };
 
 use self::address_owners::AddressOwners;
@@ -60,6 +62,7 @@ enum Subject {
     Node(ObjectName),
     Pod(NamespacedName),
     Service(NamespacedName),
+    Prefilter(ObjectName),
 }
 
 /// All records of the cluster except the heartbeat, with the state that is needed to update them.
@@ -82,6 +85,8 @@ pub struct Publication {
     /// Endpoint slices by service.
     slices: BTreeMap<NamespacedName, BTreeMap<ObjectName, Arc<EndpointSlice>>>,
     cilium: CiliumPeers,
+    /// Where connected clusters have their stores.
+    peer_stores: BTreeMap<IpAddr, ClusterName>,
     /// The keys of the endpoint slices that are published for each service.
     slice_keys: BTreeMap<NamespacedName, Vec<String>>,
     stored: StoredRecords,
@@ -113,6 +118,7 @@ impl Publication {
             node_keys: BTreeMap::new(),
             slices: BTreeMap::new(),
             cilium: CiliumPeers::default(),
+            peer_stores: BTreeMap::new(),
             slice_keys: BTreeMap::new(),
             stored: StoredRecords::new(hashes),
             compares_all: true,
@@ -334,6 +340,7 @@ impl Publication {
                 let shared = name.exported_name().map(RecordName::ServiceExport).into_iter().chain([shared]);
                 shared.map(|name| key(&name)).chain([LocalService::key(name).to_string()]).collect()
             }
+            Subject::Prefilter(name) => vec![PrefilterRecord::key(name).to_string()],
             // `set_objects` knows the earlier allocations and wanted labels.
             Subject::Allocations | Subject::WantedLabels | Subject::Node(_) | Subject::Service(_) => {
                 Vec::new()
@@ -403,7 +410,7 @@ impl Publication {
 
     /// Returns all subjects. The objects are shared, so that the records can be updated meanwhile.
     fn subjects(&self) -> impl Iterator<Item = Subject> + use<> {
-        let Objects { nodes, pods, services, policies, .. } = self.objects.clone();
+        let Objects { nodes, pods, services, policies, prefilters, .. } = self.objects.clone();
         let identities: Vec<_> =
             self.identities.iter().map(|(number, _)| Subject::Identity(number)).collect();
         let nodes = nodes.into_iter().map(|(name, _)| Subject::Node(name));
@@ -412,7 +419,8 @@ impl Publication {
         let unreadable = self.objects.unreadable_policies.clone().into_iter();
         let policies = policies.into_iter().map(|(name, _)| name).chain(unreadable).map(Subject::Policy);
         let first = [Subject::Allocations].into_iter().chain(policies).chain(identities);
-        first.chain([Subject::WantedLabels]).chain(nodes).chain(pods).chain(services)
+        let prefilters = prefilters.into_iter().map(|(name, _)| Subject::Prefilter(name));
+        first.chain([Subject::WantedLabels]).chain(nodes).chain(pods).chain(services).chain(prefilters)
     }
 
     /// Returns a record for an unreadable policy, unless the store has an earlier version.
@@ -490,6 +498,7 @@ impl Publication {
             }
             Subject::WantedLabels => self.wanted_labels_record(&mut records),
             Subject::Service(name) => self.service_records(name, &mut records),
+            Subject::Prefilter(name) => self.prefilter_record(name, &mut records),
             Subject::Policy(name) => {
                 if let Some(policy) = self.objects.policies.get(name) {
                     for (record, rule) in

@@ -131,6 +131,7 @@ impl<'a> Session<'a> {
             self.wait_for_plausible_objects(&mut earlier, prune, &heartbeat).await?;
             let started = Instant::now();
             self.publication.set_cilium_peers(cilium.read(self.client, &mesh).await);
+            self.publication.set_peers(mesh.peers());
             self.reconcile(&mut mesh, SystemTime::now()).await?;
             if !is_announced && self.state.borrow().synced {
                 self.client.put(&published_key(), rfc3339(SystemTime::now()), None).await?;

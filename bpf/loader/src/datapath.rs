@@ -6,7 +6,7 @@ use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 
 use aya::{Ebpf, EbpfLoader};
-use landbridge_bpf_maps::{Endpoint, MAX_UPLINKS, NodeConfig};
+use landbridge_bpf_maps::{Endpoint, MAX_UPLINKS, NodeConfig, Pacing};
 
 use crate::backend_health::BackendHealth;
 use crate::datapath_maps::DatapathMaps;
@@ -15,17 +15,20 @@ use crate::events::Events;
 use crate::growth;
 use crate::hooks::{
     self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, GUARD_PROGRAMS, HOST_PROGRAMS,
-    OVERLAY_PROGRAMS, UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
+    OVERLAY_PROGRAMS, PACING_PROGRAMS, UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
 };
 use crate::kernel_features::{Feature, Kernel};
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{self, SOCKET_SERVICE};
 use crate::map_usage::{MapUsage, ticks_per_second};
 use crate::object::Build;
+use crate::prefilter::PrefilterMap;
 use crate::proxy_maps::ProxyMaps;
 use crate::sockets::{ConnectedSockets, SocketMap, namespace_cookie};
 use crate::tail_calls;
+use crate::typed_map::Entries as _;
 use crate::upgrade::{self, MAPS};
+use crate::xdp::{self, XdpInterfaces};
 
 // Global constants of the programs.
 const CONFIG: &str = "CONFIG";
@@ -42,6 +45,8 @@ const GUARDS: &str = "guards";
 const WIREGUARD: &str = "wireguard";
 const FAULTS: &str = "faults";
 const DELAY: &str = "delay";
+const PACING: &str = "pacing";
+const XDP: &str = "xdp";
 const PROXY: &str = "proxy/namespace";
 
 /// Settings of a [`Datapath`]. Interfaces are those of the calling thread's network namespace.
@@ -81,6 +86,7 @@ pub struct Datapath {
     usage: Option<MapUsage>,
     backend_health: Option<BackendHealth>,
     proxy_maps: Option<ProxyMaps>,
+    prefilter: Option<PrefilterMap>,
     kernel: Kernel,
     attachment: Attachment,
     options: DatapathOptions,
@@ -100,6 +106,9 @@ pub struct Datapath {
     has_host_programs: Option<bool>,
     /// The same for the programs that drop plain packets.
     has_guards: Option<bool>,
+    /// Whether the programs for drills are attached.
+    has_faults: bool,
+    xdp: XdpInterfaces,
 }
 
 /// The first step of a growth, see [`Datapath::plan_growth`].
@@ -135,7 +144,7 @@ impl PlannedGrowth {
         let pins = map_specs::all(&self.sizes).map(|(name, _)| (name, pin(name)));
         let pins: Vec<_> = pins.iter().map(|(name, path)| (*name, path.as_path())).collect();
         let mut object = load(self.build, &pins, self.config, &self.sizes)?;
-        hooks::load_programs(&mut object)?;
+        hooks::load_programs(&mut object, &self.config)?;
         if self.has_faults {
             hooks::load_faults(&mut object)?;
         }
@@ -205,13 +214,14 @@ impl Datapath {
         let older = upgrade::older(&options.pins)?;
         older.iter().try_for_each(|older| upgrade::move_pins(older, &pins, &reserved))?;
         let mut object = load_pinned(build, &pins.join(MAPS), config, &reserved)?;
-        hooks::load_programs(&mut object)?;
+        hooks::load_programs(&mut object, &config)?;
         // Without them, the datapath works as well.
         let rejected_faults = hooks::load_faults(&mut object).err().map(|error| error.to_string());
         let usage = MapUsage::take(&mut object, &config, &options.sizes)?;
         let socket_map = usage.sockets.clone();
         let backend_health = Some(BackendHealth::take(&mut object, &reserved)?);
         let proxy_maps = Some(ProxyMaps::take(&mut object)?);
+        let prefilter = Some(PrefilterMap::take(&mut object)?);
         let maps = DatapathMaps::take(&mut object, &reserved)?
             .ok_or_else(|| DatapathError::DamagedServices(options.pins.clone()))?;
         let events = Some(Events::take(&mut object)?);
@@ -226,6 +236,7 @@ impl Datapath {
             usage: Some(usage),
             backend_health,
             proxy_maps,
+            prefilter,
             kernel,
             attachment,
             options,
@@ -238,6 +249,8 @@ impl Datapath {
             growth: None,
             has_host_programs: None,
             has_guards: None,
+            has_faults: false,
+            xdp: Vec::new(),
         };
         if datapath.older.is_empty() {
             datapath.attach()?;
@@ -360,6 +373,7 @@ impl Datapath {
         let endpoints = self.endpoint_links();
         hooks::refresh(&mut self.object, &endpoints, &ENDPOINT_PROGRAMS, self.attachment)?;
         hooks::refresh(&mut self.object, &self.pins.join(WIREGUARD), &WIREGUARD_PROGRAMS, self.attachment)?;
+        hooks::refresh(&mut self.object, &self.pins.join(PACING), &PACING_PROGRAMS, self.attachment)?;
         self.has_guards = None;
         let are_needed = !self.maps.encrypted().entries()?.is_empty();
         self.set_guards(are_needed)?;
@@ -380,7 +394,45 @@ impl Datapath {
         }
         self.has_host_programs = None;
         self.set_host_programs(self.maps.find_endpoint(&Endpoint::HOST_KEY)?.is_some())?;
-        hooks::attach_cgroup(&mut self.object, &self.pins.join("cgroup"), &options.cgroup)
+        hooks::attach_cgroup(&mut self.object, &self.pins.join("cgroup"), &options.cgroup)?;
+        self.attach_xdp()
+    }
+
+    fn attach_xdp(&mut self) -> Result<(), DatapathError> {
+        let is_wanted = self.config.flags & (NodeConfig::XDP | NodeConfig::CHAINED) == NodeConfig::XDP;
+        let interfaces = if is_wanted { &self.options.uplink_interfaces[..] } else { &[] };
+        let program = if self.has_faults { xdp::PAUSED } else { xdp::ACTIVE };
+        self.xdp = xdp::attach_all(&mut self.object, program, &self.pins.join(XDP), interfaces)?;
+        Ok(())
+    }
+
+    /// Lets tc see all packets while it injects faults.
+    fn set_has_faults(&mut self, has_faults: bool) -> Result<(), DatapathError> {
+        if has_faults != self.has_faults && !self.xdp.is_empty() {
+            self.has_faults = has_faults;
+            self.attach_xdp().inspect_err(|_| self.has_faults = !has_faults)?;
+        }
+        self.has_faults = has_faults;
+        Ok(())
+    }
+
+    /// Whether each uplink has the XDP program. Empty without [`NodeConfig::XDP`], and before [`Datapath::take_over`].
+    pub fn xdp(&self) -> &XdpInterfaces {
+        &self.xdp
+    }
+
+    /// Limits what a pod sends to other machines, in bits per second. [`Datapath::detach_endpoint`] ends that.
+    ///
+    /// # Errors
+    /// [`DatapathError`], for example [`DatapathError::NoInterface`].
+    pub fn pace_endpoint(&mut self, interface: &str, bits_per_second: u64) -> Result<(), DatapathError> {
+        let index = hooks::index_of(interface)?;
+        if self.maps.pacing.get(&index)?.is_none_or(|pacing| pacing.bits_per_second != bits_per_second) {
+            self.maps.pacing.upsert(&index, &Pacing { bits_per_second, next_departure: 0 })?;
+        }
+        let links = self.pins.join(PACING);
+        hooks::attach_interface(&mut self.object, &links, interface, &PACING_PROGRAMS, self.attachment)
+            .map(drop)
     }
 
     /// Attaches the programs that enforce host policies to all interfaces of the datapath, or detaches them. Without such a
@@ -492,11 +544,14 @@ impl Datapath {
     /// If the kernel refuses to detach a program, or a pin cannot be deleted.
     pub fn detach_endpoint(&mut self, interface: &str) -> Result<(), DatapathError> {
         for (links, programs) in
-            [(self.endpoint_links(), ENDPOINT_PROGRAMS), (self.pins.join(HOST), HOST_PROGRAMS)]
+            [(ENDPOINTS, &ENDPOINT_PROGRAMS[..]), (HOST, &HOST_PROGRAMS), (PACING, &PACING_PROGRAMS)]
         {
-            for directory in hooks::directories(&links)? {
-                if hooks::interface_of(&directory).is_some_and(|(name, _)| name == interface) {
-                    hooks::remove_interface(&directory, &programs)?;
+            for directory in hooks::directories(&self.pins.join(links))? {
+                if let Some((_, index)) =
+                    hooks::interface_of(&directory).filter(|(name, _)| name == interface)
+                {
+                    self.maps.pacing.remove(&index)?;
+                    hooks::remove_interface(&directory, programs)?;
                 }
             }
         }
@@ -534,7 +589,7 @@ impl Datapath {
         for interface in interfaces {
             hooks::attach_interface(&mut self.object, &links, interface, &FAULT_PROGRAMS, self.attachment)?;
         }
-        Ok(())
+        self.set_has_faults(true)
     }
 
     /// Attaches the program that sends delayed packets on, to the interface through which the agent returns them. Returns the
@@ -557,7 +612,8 @@ impl Datapath {
     /// If the kernel refuses to detach a program, or a pin cannot be deleted.
     pub fn detach_faults(&mut self) -> Result<(), DatapathError> {
         hooks::remove_others(&self.pins.join(FAULTS), &[], &FAULT_PROGRAMS)?;
-        hooks::remove_others(&self.pins.join(DELAY), &[], &DELAY_PROGRAMS)
+        hooks::remove_others(&self.pins.join(DELAY), &[], &DELAY_PROGRAMS)?;
+        self.set_has_faults(false)
     }
 
     pub fn kernel(&self) -> &Kernel {
@@ -593,7 +649,12 @@ impl Datapath {
         self.proxy_maps.take()
     }
 
-    /// Number of instructions that the verifier processed for each program. Its limit is a million.
+    /// Takes the map of the prefilter, which another task may own. `None` after the first call.
+    pub fn take_prefilter(&mut self) -> Option<PrefilterMap> {
+        self.prefilter.take()
+    }
+
+    /// Number of instructions that the verifier processed for each loaded program. Its limit is a million.
     ///
     /// # Errors
     /// [`DatapathError::Load`] if the kernel does not return the number.
@@ -603,7 +664,7 @@ impl Datapath {
                 program.info().map_err(|source| DatapathError::Load { program: "of the object", source })?;
             Ok((name.to_owned(), info.verified_instruction_count().unwrap_or_default()))
         };
-        self.object.programs().map(instructions).collect()
+        self.object.programs().filter(|(_, program)| program.fd().is_ok()).map(instructions).collect()
     }
 
     /// Detaches all programs and deletes all pins in `pins`, of all versions.
@@ -623,10 +684,12 @@ impl Datapath {
                 (GUARDS, &GUARD_PROGRAMS),
                 (FAULTS, &FAULT_PROGRAMS),
                 (DELAY, &DELAY_PROGRAMS),
+                (PACING, &PACING_PROGRAMS),
             ] {
                 let directories = hooks::directories(&version.join(links))?;
                 directories.iter().try_for_each(|directory| hooks::remove_interface(directory, programs))?;
             }
+            xdp::detach_others(&version.join(XDP), &[])?;
             hooks::remove_directory(&version)?;
         }
         Ok(())

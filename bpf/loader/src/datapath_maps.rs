@@ -5,11 +5,11 @@ use std::fmt;
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
-    Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, Direction, ENCRYPTED_LEN,
-    EXEMPTIONS_LEN, Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey,
-    FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NODE_ADDRESSES_LEN,
-    NodeAddress, NodeEntry, PolicyEntry, PolicyKey, Reason, ServiceFlow, ServiceFlowKey, SourceKey,
-    TrafficCount, metrics_index,
+    Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, DSR_SENDERS_LEN, Direction,
+    ENCRYPTED_LEN, EXEMPTIONS_LEN, Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget,
+    FragmentKey, FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry, MasqueradeKey,
+    NODE_ADDRESSES_LEN, NodeAddress, NodeEntry, PACING_LEN, Pacing, PolicyEntry, PolicyKey, Reason,
+    ServiceFlow, ServiceFlowKey, SourceKey, TrafficCount, metrics_index,
 };
 
 use crate::connections::Connections;
@@ -18,9 +18,9 @@ use crate::generation::Generation;
 use crate::ipcache::Ipcache;
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{
-    BACKENDS, CIDRS, ENCRYPTED, ENDPOINTS, EXEMPTIONS, FAULT_TARGETS, FAULTS, FRAGMENTS, GENERATION,
-    IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODE_ADDRESSES, NODES, POLICY, ROUTERS,
-    SERVICE_FLOWS, SERVICES, SOURCES,
+    BACKENDS, CIDRS, DSR_SENDERS, ENCRYPTED, ENDPOINTS, EXEMPTIONS, FAULT_TARGETS, FAULTS, FRAGMENTS,
+    GENERATION, IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODE_ADDRESSES, NODES, PACING,
+    POLICY, ROUTERS, SERVICE_FLOWS, SERVICES, SOURCES, TUNNEL_SOURCES,
 };
 use crate::mmap_array::MmapArray;
 use crate::nodes::Nodes;
@@ -45,6 +45,9 @@ pub struct DatapathMaps {
     masquerade: KernelMap<MasqueradeKey, MasqueradeEntry>,
     faults: KernelMap<u32, Fault>,
     fault_targets: KernelMap<FaultTarget, u32>,
+    dsr_senders: KernelMap<Address, u8>,
+    tunnel_sources: Array<MapData, Address>,
+    pub(crate) pacing: KernelMap<u32, Pacing>,
     pub(crate) nodes: Array<MapData, NodeEntry>,
     generation: Generation,
     pub(crate) services: ServiceMaps,
@@ -82,6 +85,10 @@ impl DatapathMaps {
             masquerade: KernelMap::new(MASQUERADE, sizes.masquerade, take(object, MASQUERADE)?)?,
             faults: KernelMap::new(FAULTS, FAULTS_LEN, take(object, FAULTS)?)?,
             fault_targets: KernelMap::new(FAULT_TARGETS, FAULT_TARGETS_LEN, take(object, FAULT_TARGETS)?)?,
+            dsr_senders: KernelMap::new(DSR_SENDERS, DSR_SENDERS_LEN, take(object, DSR_SENDERS)?)?,
+            tunnel_sources: Array::try_from(take(object, TUNNEL_SOURCES)?)
+                .map_err(MapError::reading(TUNNEL_SOURCES))?,
+            pacing: KernelMap::new(PACING, PACING_LEN, take(object, PACING)?)?,
             nodes: Array::try_from(take(object, NODES)?).map_err(MapError::reading(NODES))?,
             generation: Generation::new(
                 Array::try_from(take(object, GENERATION)?).map_err(MapError::reading(GENERATION))?,
@@ -193,6 +200,26 @@ impl DatapathMaps {
     /// What the faults act on, with a bit set of their numbers.
     pub fn fault_targets(&mut self) -> TypedMap<'_, FaultTarget, u32> {
         self.fault_targets.borrow(&mut self.generation)
+    }
+
+    /// The underlay addresses of the nodes that may forward clients for direct server return. The values have no meaning.
+    pub fn dsr_senders(&mut self) -> TypedMap<'_, Address, u8> {
+        self.dsr_senders.borrow(&mut self.generation)
+    }
+
+    /// Sets the IPv4 and the IPv6 address where the tunnels of XDP start. With `::`, XDP leaves those tunnels to tc.
+    ///
+    /// # Errors
+    /// [`MapError::Kernel`] if the kernel refuses to write the map.
+    pub fn set_tunnel_sources(&mut self, sources: [Address; 2]) -> Result<(), MapError> {
+        let written =
+            (0..).zip(sources).try_for_each(|(index, source)| self.tunnel_sources.set(index, source, 0));
+        written.map_err(MapError::reading(TUNNEL_SOURCES))
+    }
+
+    /// The rates of pods, by the index of their interface.
+    pub fn pacing(&mut self) -> TypedMap<'_, u32, Pacing> {
+        self.pacing.borrow(&mut self.generation)
     }
 
     /// The other nodes of the mesh.

@@ -15,7 +15,7 @@ use aya::maps::SockMap;
 use aya::programs::links::FdLink;
 use aya::programs::tc::TcAttachOptions;
 use aya::programs::{CgroupAttachMode, LinkOrder, Program, ProgramError, SchedClassifier, TcAttachType};
-use landbridge_bpf_maps::Step;
+use landbridge_bpf_maps::{NodeConfig, Step};
 use rustix::net::{AddressFamily, SocketType, netdevice, socket};
 
 use crate::clsact;
@@ -23,6 +23,7 @@ use crate::error::{DatapathError, MapError};
 use crate::kernel_features;
 use crate::link::{self, replace_program};
 use crate::verifier::Rejection;
+use crate::xdp;
 
 /// Programs for the cgroup of the node.
 pub(crate) const SOCKET_PROGRAMS: [&str; 12] = [
@@ -48,6 +49,9 @@ pub(crate) const UPLINK_PROGRAMS: [InterfaceProgram; 2] =
 /// Programs for the node's end of a pod's veth pair.
 pub(crate) const ENDPOINT_PROGRAMS: [InterfaceProgram; 2] =
     [("from_pod", TcAttachType::Ingress), ("to_pod", TcAttachType::Egress)];
+
+/// Program for the same interface if the pod has a rate. It runs before the others.
+pub(crate) const PACING_PROGRAMS: [InterfaceProgram; 1] = [("pace", TcAttachType::Ingress)];
 
 /// Programs for all these interfaces while a host policy selects the node. They run next to the network stack.
 pub(crate) const HOST_PROGRAMS: [InterfaceProgram; 2] =
@@ -87,12 +91,18 @@ pub enum Attachment {
 }
 
 /// Loads all programs into the kernel, before any of them is attached. Those for drills are missing.
-pub(crate) fn load_programs(object: &mut Ebpf) -> Result<(), DatapathError> {
+pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<(), DatapathError> {
     let of_interfaces = [OVERLAY_PROGRAMS, UPLINK_PROGRAMS, ENDPOINT_PROGRAMS, HOST_PROGRAMS];
     let for_encryption = GUARD_PROGRAMS.into_iter().chain([WIREGUARD_PROGRAMS[0]]);
-    let of_interfaces = of_interfaces.into_iter().flatten().chain(for_encryption).map(|(name, _)| name);
+    let of_interfaces = of_interfaces
+        .into_iter()
+        .flatten()
+        .chain(for_encryption)
+        .chain(PACING_PROGRAMS)
+        .map(|(name, _)| name);
     let steps = Step::ALL.map(Step::program);
-    load(object, SOCKET_PROGRAMS.into_iter().chain(of_interfaces).chain(steps).chain([LISTENER_PROGRAM]))
+    load(object, SOCKET_PROGRAMS.into_iter().chain(of_interfaces).chain(steps).chain([LISTENER_PROGRAM]))?;
+    load(object, [xdp::ACTIVE, xdp::PAUSED].into_iter().filter(|_| config.flags & NodeConfig::XDP != 0))
 }
 
 /// Loads the programs for drills.
@@ -100,7 +110,10 @@ pub(crate) fn load_faults(object: &mut Ebpf) -> Result<(), DatapathError> {
     load(object, FAULT_PROGRAMS.iter().chain(&DELAY_PROGRAMS).map(|(name, _)| *name))
 }
 
-fn load(object: &mut Ebpf, names: impl Iterator<Item = &'static str>) -> Result<(), DatapathError> {
+pub(crate) fn load(
+    object: &mut Ebpf,
+    names: impl Iterator<Item = &'static str>,
+) -> Result<(), DatapathError> {
     for name in names {
         let outcome = match object.program_mut(name) {
             Some(Program::SchedClassifier(program)) => program.load(),
@@ -108,6 +121,7 @@ fn load(object: &mut Ebpf, names: impl Iterator<Item = &'static str>) -> Result<
             Some(Program::CgroupSock(program)) => program.load(),
             Some(Program::SockOps(program)) => program.load(),
             Some(Program::SkLookup(program)) => program.load(),
+            Some(Program::Xdp(program)) => program.load(),
             _ => return Err(DatapathError::Missing(name)),
         };
         outcome.map_err(|error| match error {
@@ -194,8 +208,7 @@ pub(crate) fn attach_interface(
     programs: &[InterfaceProgram],
     attachment: Attachment,
 ) -> Result<PathBuf, DatapathError> {
-    let directory = links.join(directory_name(interface, index_of(interface)?));
-    create_directory(&directory)?;
+    let directory = interface_directory(links, interface)?;
     let mut fresh = Vec::new();
     for program in programs {
         match attach_classifier(object, *program, interface, &directory, attachment) {
@@ -312,11 +325,12 @@ fn attach_classifier(
 }
 
 /// All values of [`position`]. A new program gets a new one, by which a rollback finds its filter.
-pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -3..=1;
+pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -4..=1;
 
 /// The order of the programs at one hook. A delayed packet has to pass host policies before it is held.
 pub(crate) fn position((name, _): InterfaceProgram) -> i16 {
     match name {
+        "pace" => -4,
         "require_decrypted" | "require_tunnel" | "refuse_plain" | "stop_loop" => -3,
         "from_host" => -2,
         "fault_in" | "fault_out" => -1,
@@ -337,7 +351,11 @@ fn detach_classifier(program: InterfaceProgram, directory: &Path) -> Result<(), 
 /// Replaces the program of a pinned link. Returns false if there is none.
 ///
 /// A link whose interface or cgroup no longer exists is deleted.
-fn replace_pinned(path: &Path, name: &'static str, program: impl AsFd) -> Result<bool, DatapathError> {
+pub(crate) fn replace_pinned(
+    path: &Path,
+    name: &'static str,
+    program: impl AsFd,
+) -> Result<bool, DatapathError> {
     let failed = |source| DatapathError::Replace { program: name, path: path.to_owned(), source };
     match replace_program(path, program.as_fd()) {
         Ok(()) => Ok(true),
@@ -350,7 +368,7 @@ fn replace_pinned(path: &Path, name: &'static str, program: impl AsFd) -> Result
     }
 }
 
-fn pin(link: FdLink, path: PathBuf) -> Result<(), DatapathError> {
+pub(crate) fn pin(link: FdLink, path: PathBuf) -> Result<(), DatapathError> {
     link.pin(&path).map(drop).map_err(|source| DatapathError::Pin { path, source })
 }
 
@@ -362,6 +380,12 @@ pub(crate) fn index_of(interface: &str) -> Result<u32, DatapathError> {
     };
     let any = socket(AddressFamily::INET, SocketType::DGRAM, None).map_err(failed)?;
     netdevice::name_to_index(any, interface).map_err(failed)
+}
+
+/// Creates the directory below `links` for the links of an interface.
+pub(crate) fn interface_directory(links: &Path, interface: &str) -> Result<PathBuf, DatapathError> {
+    let directory = links.join(directory_name(interface, index_of(interface)?));
+    create_directory(&directory).map(|()| directory)
 }
 
 /// Name of the directory with the links of an interface.

@@ -8,6 +8,7 @@
 //!                   ├─ cgroup/<id>/connect4, …    links of programs that translate service addresses
 //!                   ├─ overlay/lb_vxlan@7/…       links at the tunnel interface
 //!                   ├─ uplink/eth0@2/…            links at the interface to other nodes and to the world
+//!                   ├─ xdp/eth0@2/…               the link in its driver
 //!                   └─ endpoints/lxc1@9/…         links at the interface of a pod
 //! ```
 //!
@@ -16,7 +17,7 @@
 //! | change | file |
 //! |---|---|
 //! | add or resize a BPF map | `map_specs.rs`, with the list of all steps |
-//! | attach a program to a hook | `hooks.rs` |
+//! | attach a program to a hook | `hooks.rs`; in a driver: `xdp.rs` |
 //! | load, take over and remove the datapath | `datapath.rs` |
 //! | upgrade from another map layout | `upgrade.rs` |
 //! | let a map start small and grow | `growth.rs` |
@@ -60,6 +61,7 @@ mod object;
 mod pinned_ipcache;
 #[cfg(feature = "trial")]
 mod pinned_memory;
+mod prefilter;
 mod proxy_maps;
 mod range_allocator;
 mod services;
@@ -73,6 +75,7 @@ mod trial;
 mod typed_map;
 mod upgrade;
 mod verifier;
+mod xdp;
 
 pub use backend_health::BackendHealth;
 pub use datapath::{Datapath, DatapathOptions, LargerMaps, PlannedGrowth};
@@ -92,6 +95,7 @@ pub use object::Build;
 pub use pinned_ipcache::{PinnedIpcache, pinned_entries};
 #[cfg(feature = "trial")]
 pub use pinned_memory::{memory_of_maps, pinned_memory};
+pub use prefilter::PrefilterMap;
 pub use proxy_maps::ProxyMaps;
 pub use services::Services;
 pub use sockets::{ConnectedSockets, ConnectionEnds, namespace_cookie};
@@ -99,3 +103,4 @@ pub use sockets::{ConnectedSockets, ConnectionEnds, namespace_cookie};
 pub use trial::{Trial, TrialAction, TrialPacket, TrialResult};
 pub use typed_map::TypedMap;
 pub use verifier::{Rejection, verify_programs};
+pub use xdp::{XdpInterfaces, XdpRefusal};

@@ -23,13 +23,14 @@ use landbridge_bpf_maps::LruMap;
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Allowance, BACKEND_KEYS_LEN, Backend, BackendKey, BlockEntry,
     BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats, ConnectedSocket, Connection,
-    ConnectionGroup, ENCRYPTED_LEN, EXEMPTIONS_LEN, Endpoint, EventBudget, EventControl, Exemption,
-    FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN,
+    ConnectionGroup, DSR_SENDERS_LEN, ENCRYPTED_LEN, EXEMPTIONS_LEN, Endpoint, EventBudget, EventControl,
+    Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GENERATION_LEN,
     HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake, HandshakeKey, HeldFragment, HeldSlots,
     IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN, MasqueradeEntry, MasqueradeKey,
-    NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry, Owner,
-    PROXY_BUDGETS_LEN, PolicyEntry, PolicyKey, Proxy, ProxyBudget, ServiceEntry, ServiceFlow, ServiceFlowKey,
-    ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
+    NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry, Owner, PACING_LEN,
+    PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy, ProxyBudget,
+    ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step,
+    TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -81,6 +82,10 @@ pub(crate) const ALLOWANCES: &str = "ALLOWANCES";
 pub(crate) const PROXY: &str = "PROXY";
 const PROXY_BUDGETS: &str = "PROXY_BUDGETS";
 pub(crate) const NAMED_ADDRESSES: &str = "NAMED_ADDRESSES";
+pub(crate) const PREFILTER: &str = "PREFILTER";
+pub(crate) const DSR_SENDERS: &str = "DSR_SENDERS";
+pub(crate) const TUNNEL_SOURCES: &str = "TUNNEL_SOURCES";
+pub(crate) const PACING: &str = "PACING";
 
 /// Type, sizes and capacity of a map.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -139,7 +144,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 46] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 50] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (IPCACHE, MapSpec::new::<u32, IpcacheLine>(Array, sizes.ipcache_lines())),
@@ -182,6 +187,10 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 46] {
         (PROXY, MapSpec::new::<u32, Proxy>(Array, 1)),
         (PROXY_BUDGETS, MapSpec::new::<u32, ProxyBudget>(Array, PROXY_BUDGETS_LEN)),
         (NAMED_ADDRESSES, MapSpec::new::<NameKey, NameEntry>(Hash, NAMED_ADDRESSES_LEN)),
+        (PREFILTER, MapSpec::new::<PrefilterKey, u8>(LpmTrie, PREFILTER_LEN)),
+        (DSR_SENDERS, MapSpec::new::<Address, u8>(Hash, DSR_SENDERS_LEN)),
+        (TUNNEL_SOURCES, MapSpec::new::<u32, Address>(Array, TUNNEL_SOURCES_LEN)),
+        (PACING, MapSpec::new::<u32, Pacing>(Hash, PACING_LEN)),
         (STEPS, MapSpec::new::<u32, u32>(ProgramArray, STEPS_LEN)),
         (METRICS, MapSpec::new::<u32, TrafficCount>(PerCpuArray, METRICS_LEN)),
         (UNWRITTEN, MapSpec::new::<u32, u64>(PerCpuArray, UNWRITTEN_LEN)),
@@ -197,7 +206,9 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 46] {
 ///
 /// With each map comes the first [`SCHEMA`](landbridge_bpf_maps::SCHEMA) in which its entries have their
 /// present meaning.
-pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 13] = [
+pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 14] = [
+    // The agent fills it, but that takes seconds.
+    (PREFILTER, 15),
     (PROXY, 13),
     (NAMED_ADDRESSES, 13),
     (CONNECTION_STATES, 9),

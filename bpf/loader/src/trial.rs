@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use aya::Ebpf;
-use aya::programs::{Program, ProgramError, SchedClassifier, TestRun, TestRunOptions};
+use aya::programs::{Program, ProgramError, SchedClassifier, TestRun, TestRunOptions, XdpMode};
 use landbridge_bpf_maps::{Address, LruMap, NodeConfig, Step};
 
 use crate::datapath;
@@ -23,6 +23,7 @@ use crate::map_sizes::MapSizes;
 use crate::map_specs::{self, MapSpec};
 use crate::map_usage::MapUsage;
 use crate::object::Build;
+use crate::prefilter::PrefilterMap;
 use crate::tail_calls;
 
 /// The loaded programs and their maps.
@@ -31,6 +32,7 @@ pub struct Trial {
     pub maps: DatapathMaps,
     pub events: Events,
     pub usage: MapUsage,
+    pub prefilter: PrefilterMap,
 }
 
 /// Input of a program.
@@ -108,7 +110,7 @@ impl Trial {
     }
 
     fn of(mut object: Ebpf, config: &NodeConfig, sizes: &MapSizes) -> Result<Self, DatapathError> {
-        hooks::load_programs(&mut object)?;
+        hooks::load_programs(&mut object, config)?;
         // As in a datapath: the other programs work without them.
         let _ = hooks::load_faults(&mut object);
         tail_calls::set_all(&mut object)?;
@@ -121,7 +123,8 @@ impl Trial {
         let usage = MapUsage::take(&mut object, config, sizes)?;
         let maps = DatapathMaps::take(&mut object, sizes)?.ok_or(DatapathError::Missing("empty SERVICES"))?;
         let events = Events::take(&mut object)?;
-        Ok(Self { object, maps, events, usage })
+        let prefilter = PrefilterMap::take(&mut object)?;
+        Ok(Self { object, maps, events, usage, prefilter })
     }
 
     /// Loads the released programs, but replaces an LRU map by a hash with room for `entries`, which can
@@ -152,6 +155,28 @@ impl Trial {
     /// [`DatapathError`] if the cgroup cannot be opened, or a program cannot be attached or pinned.
     pub fn attach_sockets(&mut self, directory: &Path, cgroup: &Path) -> Result<(), DatapathError> {
         hooks::attach_cgroup(&mut self.object, directory, cgroup)
+    }
+
+    /// Attaches a program that needs no maps to the driver of an interface, until this value is dropped: `xdp_paused` passes all
+    /// packets, and `xdp_bounce` of [`Build::Trial`] sends all back.
+    ///
+    /// A veth interface gets the packets that its other end sends back only if it has a program, too.
+    ///
+    /// # Errors
+    /// [`DatapathError`] if the kernel or the driver refuses the program.
+    pub fn attach_xdp(&mut self, name: &'static str, interface: &str) -> Result<(), DatapathError> {
+        if self.object.program(name).is_some_and(|program| program.fd().is_err()) {
+            hooks::load(&mut self.object, [name].into_iter())?;
+        }
+        let Some(Program::Xdp(program)) = self.object.program_mut(name) else {
+            return Err(DatapathError::Missing(name));
+        };
+        let attached = program.attach(interface, XdpMode::Driver);
+        attached.map(drop).map_err(|source| DatapathError::Attach {
+            program: name,
+            target: interface.to_owned(),
+            source,
+        })
     }
 
     /// Removes a program for tail calls.

@@ -81,12 +81,8 @@ pub fn verify_programs(kernel: &Kernel, config: NodeConfig) -> Result<(), Datapa
     let mut sizes = MapSizes::default();
     sizes.fields().into_iter().for_each(|(_, size)| *size = 64);
     let config = NodeConfig { flags: config.flags | kernel.node_flags(), ..config };
-    hooks::load_programs(&mut datapath::load(
-        Build::Released,
-        &[],
-        config,
-        &MapSizes { events: EVENTS, ..sizes },
-    )?)
+    let mut object = datapath::load(Build::Released, &[], config, &MapSizes { events: EVENTS, ..sizes })?;
+    hooks::load_programs(&mut object, &config)
 }
 
 #[cfg(test)]

@@ -19,6 +19,8 @@ pub mod identity {
     pub const HEALTH: u32 = 4;
     /// Any other node, of all clusters.
     pub const REMOTE_NODE: u32 = 6;
+    /// Not an identity: the VNI of packets for direct server return. They have the addresses of client and service.
+    pub const DSR: u32 = 255;
     /// The first identity that an apiserver may allocate.
     pub const FIRST_ALLOCATED: u32 = 256;
     /// The largest identity that fits into the VNI of a VXLAN header, which has 24 bits.

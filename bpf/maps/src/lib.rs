@@ -22,6 +22,9 @@
 //!
 //! EXEMPTIONS, NODE_ADDRESSES   ports that no host policy closes; nodes that have such a policy
 //! ENCRYPTED                    nodes and pod CIDRs that get no plain packets
+//! PREFILTER                    sources that are dropped at the uplinks
+//! DSR_SENDERS, TUNNEL_SOURCES  nodes that may ask for direct server return; where the tunnels of XDP start
+//! PACING                       rates of pods, and when their next packet may leave
 //! FAULT_TARGETS, FAULTS        faults of drills, at the interfaces to other nodes
 //!
 //! METRICS     packets and bytes by drop reason and direction
@@ -39,6 +42,7 @@
 
 mod address;
 mod connection;
+mod edge;
 mod encryption;
 mod endpoint;
 mod event;
@@ -65,6 +69,9 @@ mod step;
 pub use address::{Address, IPV4_PREFIX_BITS};
 pub use connection::{
     CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey, ConnectionState,
+};
+pub use edge::{
+    DSR_SENDERS_LEN, PACING_LEN, PREFILTER_LEN, Pacing, PrefilterKey, TUNNEL_SOURCES_LEN, VersionedAddress,
 };
 pub use encryption::{ENCRYPTED_LEN, KEY_CHECK_PORT, WIREGUARD_MARK, WIREGUARD_PORT};
 pub use endpoint::Endpoint;
@@ -106,7 +113,7 @@ pub use step::Step;
 ///
 /// Increase it when the size, the layout or the meaning of a type changes. A new name of a field needs no new
 /// version: neither the kernel nor the loader compares names.
-pub const SCHEMA: u32 = 14;
+pub const SCHEMA: u32 = 15;
 
 /// Asserts the size of each type and implements `aya::Pod` for it.
 macro_rules! map_element {
@@ -163,8 +170,10 @@ map_element! {
     NodeConfig => 256,
     NodeEntry => 24,
     Owner => 48,
+    Pacing => 16,
     PolicyEntry => 4,
     PolicyKey => 16,
+    PrefilterKey => 24,
     Proxy => 8,
     ProxyBudget => 8,
     ServiceEntry => 36,

@@ -94,6 +94,10 @@ impl NodeConfig {
     /// Another CNI has the addresses and routes of pods. The network stack forwards all their packets to and from the uplinks,
     /// which have no programs. Needs [`NodeConfig::DIRECT`].
     pub const CHAINED: u32 = 32;
+    /// The programs for XDP are loaded, and attached to the uplinks whose drivers allow that.
+    pub const XDP: u32 = 64;
+    /// The tunnel interface speaks Geneve, not VXLAN. Only XDP has to know.
+    pub const GENEVE: u32 = 128;
     /// The kernel lets socket programs refuse a call with `EPERM` only (before Linux 5.18).
     pub const EPERM_ONLY: u32 = 1 << 31;
 

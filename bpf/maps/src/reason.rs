@@ -8,6 +8,11 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Reason(pub u8);
 
+impl Reason {
+    /// Not a drop, and not in [`Reason::ALL`]: counts the forwarded packets that XDP has sent, a second time.
+    pub const ACCELERATED: Self = Self(127);
+}
+
 /// Declares the constant, the number and the text of each reason.
 macro_rules! reasons {
     ($($(#[$meaning:meta])+ $name:ident = $number:literal, $text:literal;)+) => {
@@ -65,6 +70,8 @@ reasons! {
     NO_SERVICE_BACKEND = 158, "Service backend not found";
     /// The node of the destination has no underlay address.
     NO_TUNNEL_ENDPOINT = 160, "No tunnel/encapsulation endpoint (datapath BUG!)";
+    /// A pod sends faster than its rate, so that the packet would have to wait too long.
+    PACING_HORIZON = 162, "Reached EDT rate-limiting drop horizon";
     /// A reply from a backend, but the entry with its service has expired. The next packet of the client
     /// renews it.
     SERVICE_FLOW_EXPIRED = 163, "Unknown connection tracking state";
@@ -92,6 +99,8 @@ reasons! {
     TTL_EXCEEDED = 196, "TTL exceeded";
     /// A pod sends more DNS queries than its share of the proxy.
     RATE_LIMITED = 198, "Rate limit of the proxy exceeded";
+    /// A prefilter has the source address.
+    PREFILTERED = 251, "Source is in a prefilter";
     /// Rules for layer 7 apply to the packet, and nothing can evaluate them.
     NO_PROXY = 252, "Proxy of the node does not run";
     /// All backends of the service have as many connections as `landbridge.io/max-connections` allows.

@@ -67,6 +67,8 @@ pub enum Algorithm {
     ///
     /// Socket programs select at random, because a socket has no port before it connects.
     Maglev = 2,
+    /// Like [`Algorithm::Maglev`], without a lookup table. So most connections get another backend when the backends change.
+    TupleHash = 3,
 }
 
 impl Algorithm {
@@ -76,6 +78,7 @@ impl Algorithm {
         match number {
             1 => Self::RoundRobin,
             2 => Self::Maglev,
+            3 => Self::TupleHash,
             _ => Self::Random,
         }
     }
@@ -226,7 +229,9 @@ pub struct Backend {
     /// keep it by session affinity.
     pub weight: u16,
     /// 1 if the backend gets only second tries, and the connections of ejected backends.
-    pub is_standby: u16,
+    pub is_standby: u8,
+    /// 1 if it replies to clients outside of the mesh itself (direct server return).
+    pub has_dsr: u8,
 }
 
 impl Backend {
@@ -236,13 +241,13 @@ impl Backend {
     /// A standby backend.
     #[must_use]
     pub const fn standby(address: Address, port: [u8; 2], cluster: u16) -> Self {
-        Self { address, port, cluster, weight: 0, is_standby: 1 }
+        Self { address, port, cluster, weight: 0, is_standby: 1, has_dsr: 0 }
     }
 
     /// A backend with weight 1.
     #[must_use]
     pub const fn new(address: Address, port: [u8; 2], cluster: u16) -> Self {
-        Self { address, port, cluster, weight: 1, is_standby: 0 }
+        Self { address, port, cluster, weight: 1, is_standby: 0, has_dsr: 0 }
     }
 }
 

@@ -45,7 +45,8 @@ pub struct ServiceFlow {
     /// The port that replaces [`ServiceFlowKey::client_port`], or [`ServiceFlow::SAME_PORT`]: the one that the backend sees in
     /// the entry for requests, the client's own in the entry for replies.
     pub client_port: [u8; 2],
-    /// Position of the backend among the service's backends when it was selected, or [`ServiceFlow::REDIRECTED`].
+    /// Position of the backend among the service's backends when it was selected, maybe with [`ServiceFlow::DSR`]; or
+    /// [`ServiceFlow::REDIRECTED`].
     pub position: u32,
 }
 
@@ -53,8 +54,19 @@ impl ServiceFlow {
     /// The backend sees the client's own port.
     pub const SAME_PORT: [u8; 2] = [0; 2];
 
-    /// The position in the entry of a connection that has left its first backend during the handshake.
+    /// The position in the entry of a connection that has left its first backend during the handshake, or that another node
+    /// has sent here for direct server return.
     pub const REDIRECTED: u32 = u32::MAX;
+
+    /// A flag in the position: the replies do not pass this node. So a connection keeps its way if the service changes.
+    pub const DSR: u32 = 1 << 30;
+
+    /// Whether it has the flag [`ServiceFlow::DSR`].
+    #[inline]
+    #[must_use]
+    pub const fn has_dsr(&self) -> bool {
+        self.position >> Self::DSR.trailing_zeros() == 1
+    }
 
     /// The port of the client after the translation, if it is `before` now.
     #[inline]

@@ -42,11 +42,15 @@ pub enum Step {
     ToProxy = 15,
     /// From the proxy: delivers a packet to its pod, or sends it on as one of the pod.
     FromProxy = 16,
+    /// From an external client, through the tunnel of another node: translates the packet for a pod that replies directly.
+    DsrArrival = 17,
+    /// From an external client: drops the packet, and answers with an ICMP error.
+    ExternalError = 18,
 }
 
 impl Step {
     /// All programs, ordered by index.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 19] = [
         Self::PodDnat,
         Self::PodToBackend,
         Self::PodReply,
@@ -64,6 +68,8 @@ impl Step {
         Self::HeldFragment,
         Self::ToProxy,
         Self::FromProxy,
+        Self::DsrArrival,
+        Self::ExternalError,
     ];
 
     /// Name of the program in the object file.
@@ -87,6 +93,8 @@ impl Step {
             Self::HeldFragment => "held_fragment",
             Self::ToProxy => "to_proxy",
             Self::FromProxy => "from_proxy",
+            Self::DsrArrival => "dsr_arrival",
+            Self::ExternalError => "external_error",
         }
     }
 }

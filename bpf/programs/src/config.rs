@@ -145,6 +145,12 @@ pub fn is_chained() -> bool {
     config!(flags) & NodeConfig::CHAINED != 0
 }
 
+/// See [`NodeConfig::GENEVE`].
+#[inline(always)]
+pub fn is_geneve() -> bool {
+    config!(flags) & NodeConfig::GENEVE != 0
+}
+
 /// The ID of the node's cluster.
 #[inline(always)]
 pub fn cluster() -> u32 {

@@ -1,11 +1,13 @@
 //! The programs: one module for each place where the kernel calls them, and for their further steps.
 
 pub mod binds;
+pub mod dsr;
 pub mod encryption;
 pub mod external_services;
 pub mod faults;
 pub mod host;
 pub mod overlay;
+pub mod pacing;
 pub mod pod;
 pub mod pod_services;
 pub mod proxy;
@@ -14,3 +16,4 @@ pub mod tcp;
 #[cfg(feature = "trial")]
 mod trial;
 pub mod uplink;
+pub mod xdp;

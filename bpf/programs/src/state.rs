@@ -2,6 +2,7 @@
 
 pub mod backends;
 pub mod connections;
+pub mod edge;
 pub mod handshakes;
 pub mod masquerade;
 pub mod metrics;

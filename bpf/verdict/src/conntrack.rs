@@ -24,7 +24,19 @@ pub trait Connections {
     fn connection_flags(&self, key: &ConnectionKey, now: u64) -> Option<u32>;
 
     /// Applies a packet to its connection, see [`update_entry`]. `None` if there is no such connection.
-    fn update_connection(&self, key: &ConnectionKey, flags: u32, now: u64) -> Option<ConntrackStatus>;
+    #[inline(always)]
+    fn update_connection(&self, key: &ConnectionKey, flags: u32, now: u64) -> Option<ConntrackStatus> {
+        self.update_connection_as(key, key.protocol, flags, now)
+    }
+
+    /// The same with the [`Lifetimes`] of any protocol.
+    fn update_connection_as(
+        &self,
+        key: &ConnectionKey,
+        protocol: u8,
+        flags: u32,
+        now: u64,
+    ) -> Option<ConntrackStatus>;
 
     /// Inserts a [new entry](new_entry); false if the map has no room.
     fn create_connection(&self, key: &ConnectionKey, peer: u32, flags: u32, now: u64) -> bool;
@@ -47,6 +59,11 @@ pub(crate) const LIFETIME_TCP_CLOSED: u32 = coarse_seconds(10);
 const LIFETIME_OTHER: u32 = coarse_seconds(60);
 /// Seven heartbeats, as in Linux (`nf_conntrack_sctp_timeout_established`).
 const LIFETIME_SCTP: u32 = coarse_seconds(210);
+/// For TCP whose replies take another way, as in IPVS. Nothing proves that such a client exists, so a flood of them must not
+/// outlast the other idle connections.
+const LIFETIME_ONE_WAY: u32 = coarse_seconds(900);
+/// Stands for such connections in [`Lifetimes::of`]. IANA has reserved the number.
+pub(crate) const ONE_WAY_TCP: u8 = 255;
 /// As in Linux (`nf_conntrack_udp_timeout`).
 pub(crate) const LIFETIME_OPENING: u32 = coarse_seconds(30);
 /// How long a connection that is not established surely keeps its masquerading port.
@@ -186,8 +203,7 @@ pub fn new_entry(protocol: u8, peer: u32, flags: u32, now: u64) -> ConnectionEnt
 #[derive(Clone, Copy)]
 pub struct Lifetimes(usize);
 
-/// Lifetimes of other protocols, of TCP and of SCTP, by the flags of an entry with [`HANDSHAKE`]. The fourth row lets
-/// a mask limit the index.
+/// Lifetimes of other protocols, of TCP, of SCTP and of [`ONE_WAY_TCP`], by the flags of an entry with [`HANDSHAKE`].
 static LIFETIMES: [[u32; 32]; 4] = {
     let mut lifetimes = [[0; 32]; 4];
     let mut flags = 0;
@@ -201,6 +217,9 @@ static LIFETIMES: [[u32; 32]; 4] = {
             (false, false) => LIFETIME_OPENING,
         };
         lifetimes[2][flags as usize] = if is_established { LIFETIME_SCTP } else { LIFETIME_OPENING };
+        // The server may still send after the client's FIN.
+        lifetimes[3][flags as usize] =
+            if is_established && !is_closed { LIFETIME_ONE_WAY } else { LIFETIME_OPENING };
         flags += 1;
     }
     lifetimes
@@ -211,6 +230,7 @@ static ROWS: [u8; 256] = {
     let mut rows = [0; 256];
     rows[protocol::TCP as usize] = 1;
     rows[protocol::SCTP as usize] = 2;
+    rows[ONE_WAY_TCP as usize] = 3;
     rows
 };
 

@@ -115,7 +115,7 @@ const fn len_of(words: usize) -> u8 {
 
 /// The ones' complement sum (RFC 1071) over words, not folded.
 #[inline(always)]
-fn sum(words: &[u32]) -> u64 {
+pub(crate) fn sum(words: &[u32]) -> u64 {
     words.iter().map(|word| u64::from(*word)).sum()
 }
 

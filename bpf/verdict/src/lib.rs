@@ -5,6 +5,9 @@
 //!  frame ─► packet::parse ─► Flow ─┬─► sender::check       from a tunnel: is the source genuine?
 //!                                  ├─► identity            security identity of the peer
 //!                                  ├─► service_nat         to a service: which backend? ─► selection, maglev
+//!                                  ├─► dsr                 for a backend that replies directly: how does its node know?
+//!                                  ├─► xdp                 before the kernel has seen it: new headers
+//!                                  ├─► pacing              from a pod with a rate: when may it leave?
 //!                                  ├─► handshake           refused or unanswered: which backend next?
 //!                                  ├─► admission::admit    may it pass? ─► conntrack, policy, fragment
 //!                                  ├─► host                to or from the node: may a policy drop it?
@@ -30,6 +33,7 @@ pub mod admission;
 pub mod budget;
 pub mod connection_table;
 pub mod conntrack;
+pub mod dsr;
 pub mod encryption;
 pub mod fault;
 pub mod flow_cache;
@@ -44,6 +48,7 @@ pub mod maglev;
 pub mod masquerade;
 pub mod ndp;
 pub mod owners;
+pub mod pacing;
 pub mod packet;
 pub mod policy;
 pub mod selection;
@@ -52,6 +57,7 @@ pub mod service_nat;
 pub mod stack;
 #[cfg(any(test, feature = "tables"))]
 pub mod tables;
+pub mod xdp;
 
 pub use admission::admit;
 pub use conntrack::{Connections, ConntrackStatus};

@@ -183,14 +183,14 @@ const fn half(zero: u32) -> [u8; 2] {
 
 /// The first two bytes of a word, in packet order.
 #[inline(always)]
-const fn first(word: u32) -> [u8; 2] {
+pub(crate) const fn first(word: u32) -> [u8; 2] {
     let [a, b, _, _] = word.to_ne_bytes();
     [a, b]
 }
 
 /// The last two bytes.
 #[inline(always)]
-const fn second(word: u32) -> [u8; 2] {
+pub(crate) const fn second(word: u32) -> [u8; 2] {
     let [_, _, a, b] = word.to_ne_bytes();
     [a, b]
 }

@@ -28,9 +28,9 @@ use landbridge_bpf_maps::{
     ServiceFlow, ServiceFlowKey, ServiceKey, TriedBackend,
 };
 
-use crate::conntrack::{Connections, is_syn};
+use crate::conntrack::{Connections, ConntrackStatus, ONE_WAY_TCP, closed_flags, is_syn, is_syn_ack};
 use crate::hash::Hash;
-use crate::packet::{Flow, SCTP_INIT, protocol};
+use crate::packet::{Flow, SCTP_INIT, protocol, tcp};
 use crate::selection::{Request, Selected, Services, client_key, select, tuple_hash};
 use crate::stack::reloaded;
 
@@ -217,8 +217,8 @@ pub fn select_candidate<S: Services>(
     request: &Request,
     attempt: u32,
 ) -> Option<Selected> {
-    let is_maglev = service.algorithm == Algorithm::Maglev as u8;
-    let number = if is_maglev {
+    const _: () = assert!(Algorithm::TupleHash as u8 == Algorithm::Maglev as u8 + 1);
+    let number = if service.algorithm >= Algorithm::Maglev as u8 {
         tuple_hash(key, service, &flow_key.client, flow_key.client_port)
     } else {
         request.number
@@ -240,14 +240,14 @@ pub const fn entry_of(service: &ServiceEntry, index: u32, backend: &Backend) -> 
         address: backend.address,
         port: backend.port,
         client_port: ServiceFlow::SAME_PORT,
-        position: index.wrapping_sub(service.first_backend),
+        position: index.wrapping_sub(service.first_backend) | (backend.has_dsr as u32 * ServiceFlow::DSR),
     }
 }
 
 /// Whether a service has a backend: first at its old index, then by binary search.
 #[inline(always)]
 pub fn has_backend<S: Services>(maps: &S, service: &ServiceEntry, entry: &ServiceFlow) -> bool {
-    is_at(maps, service, entry, service.first_backend.wrapping_add(entry.position))
+    is_at(maps, service, entry, service.first_backend.wrapping_add(entry.position & !ServiceFlow::DSR))
         || is_at(maps, service, entry, index_in_order(maps, service, entry))
 }
 
@@ -457,6 +457,59 @@ pub fn backend_for<T: ServiceFlows + Connections, O: Candidates>(
     forget_service_flow(tables, &connection_key(flow_key, &entry));
     let is_stored = store_service_flow(tables, flow_key, &entry);
     if is_stored { Ok(Some(Candidate { entry, is_new })) } else { Err(Reason::CONNECTION_NOT_TRACKED) }
+}
+
+/// Tracks a request of an external client, after its destination has become the backend with the identity `backend`.
+///
+/// No endpoint sees the packet on this node, unless the backend is here. With `has_dsr`, no reply will come, so the client's
+/// packets alone establish and close the connection.
+///
+/// # Errors
+/// [`Reason::INVALID_CONNECTION`] for a SYN-ACK without a connection; [`Reason::CONNECTION_NOT_TRACKED`] if the map is full.
+#[inline(always)]
+pub fn track_request<T: Connections>(
+    tables: &T,
+    flow: &Flow,
+    backend: u32,
+    has_dsr: bool,
+    now: u64,
+) -> Result<ConntrackStatus, Reason> {
+    if flow.is_error() {
+        return Ok(ConntrackStatus::default());
+    }
+    let connection = flow.connection(Direction::Egress, 0);
+    // Numbers instead of branches, because the verifier would follow both ways.
+    let dsr = black_box(u32::from(has_dsr));
+    let closing = ConnectionEntry::CLOSED_BY_SOURCE | (dsr * ConnectionEntry::CLOSED_BY_DESTINATION);
+    let flags = black_box(closed_flags(flow, closing)) | ConnectionEntry::TRANSLATED;
+    if !is_syn(flow) {
+        let lifetimes = if dsr != 0 && flow.protocol == protocol::TCP { ONE_WAY_TCP } else { flow.protocol };
+        let flags = flags | (dsr * ConnectionEntry::REPLIED);
+        if let Some(status) = tables.update_connection_as(&connection, lifetimes, flags, now) {
+            return Ok(ConntrackStatus(status.0 & ConntrackStatus::UPDATED.0));
+        }
+        if is_syn_ack(flow) {
+            return Err(Reason::INVALID_CONNECTION);
+        }
+        if flow.tcp_flags & tcp::RST != 0 {
+            return Ok(ConntrackStatus::default());
+        }
+    }
+    if tables.create_connection(&connection, backend, flags, now) {
+        Ok(ConntrackStatus::NEW.union(ConntrackStatus::UPDATED))
+    } else {
+        Err(Reason::CONNECTION_NOT_TRACKED)
+    }
+}
+
+/// Changes a parsed packet as the translation to `backend` would.
+#[inline(always)]
+pub fn set_backend(flow: &mut Flow, backend: &ServiceFlow) {
+    (flow.destination, flow.destination_port) = (backend.address, backend.port);
+    flow.source_port = backend.client_port_or(flow.source_port);
+    if !flow.is_error() {
+        flow.policy_port = backend.port;
+    }
 }
 
 /// See [`ServiceFlows::is_backend_free`].

@@ -88,10 +88,16 @@ impl Connections for Tables {
         Some(visible_flags(entry, now))
     }
 
-    fn update_connection(&self, key: &ConnectionKey, flags: u32, now: u64) -> Option<ConntrackStatus> {
+    fn update_connection_as(
+        &self,
+        key: &ConnectionKey,
+        protocol: u8,
+        flags: u32,
+        now: u64,
+    ) -> Option<ConntrackStatus> {
         let mut connections = self.connections.borrow_mut();
         let entry = connections.get_mut(key)?;
-        let updated = update_entry(entry, Lifetimes::of(key.protocol), flags, now)?;
+        let updated = update_entry(entry, Lifetimes::of(protocol), flags, now)?;
         if updated.is_changed {
             *entry = updated.entry;
         }

@@ -209,8 +209,8 @@ impl Test {
                 .get_status(GetStatusRequest { without_paths: false, without_services: true })
                 .await;
             let status = status.map_err(|status| cluster.error(&status))?.into_inner();
-            outcomes
-                .extend(plan::encryption(&status).into_iter().map(|(check, error)| Outcome { check, error }));
+            let reported = plan::encryption(&status).into_iter().chain(plan::direct_return(&status));
+            outcomes.extend(reported.map(|(check, error)| Outcome { check, error }));
         }
         Ok(outcomes)
     }

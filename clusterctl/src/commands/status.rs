@@ -1,5 +1,6 @@
 //! `clusterctl status`: shows at one look whether all clusters work, and what to do if not.
 
+mod edge;
 mod links;
 mod traffic;
 
@@ -119,6 +120,7 @@ fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
         clusters,
         traffic::error_rows,
     ));
+    sections.push(section(&edge::HEADER, &answers.clusters, edge::rows));
     sections.push(problems(answers));
     sections.retain(|section| !section.is_empty());
     Ok(sections.join("\n\n"))

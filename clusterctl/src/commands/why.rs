@@ -12,6 +12,7 @@ mod clusters;
 mod print;
 mod target;
 
+use std::net::IpAddr;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
@@ -29,6 +30,7 @@ use self::target::Protocol;
 pub(crate) use self::target::{Name, Target};
 use crate::client::contexts::Contexts;
 use crate::runtime;
+use crate::terminal::reading::SUMMARY;
 
 /// Explain why a connection fails
 ///
@@ -37,7 +39,7 @@ use crate::runtime;
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Why {
-    /// The client: CLUSTER/NAMESPACE/POD, or CLUSTER/NODE
+    /// The client: CLUSTER/NAMESPACE/POD, CLUSTER/NODE, or an address outside, for which only prefilters are examined
     #[arg(value_name = "CLIENT")]
     from: String,
     /// The server: a pod or service as CLUSTER/NAMESPACE/NAME:PORT, CLUSTER/NODE:PORT, an IP address, or a name outside
@@ -145,8 +147,12 @@ impl Why {
             Name::Node { cluster, node } => {
                 (cluster.clone(), DepartRequest { node: node.clone(), ..DepartRequest::default() })
             }
-            Name::Address(_) | Name::Host(_) => {
-                bail!("{}: the client is a pod, CLUSTER/NAMESPACE/POD, or a node, CLUSTER/NODE", self.from)
+            Name::Address(address) => return self.ask_for_outsider(*address, to, clusters).await,
+            Name::Host(_) => {
+                bail!(
+                    "{}: the client is a pod, CLUSTER/NAMESPACE/POD, a node, CLUSTER/NODE, or an address",
+                    self.from
+                )
             }
         };
         let client = clusters.open(&context).await?;
@@ -176,6 +182,56 @@ impl Why {
         }
         answer.follow_arrivals(clusters).await;
         answer.add_policy_problems(clusters).await;
+        Ok(answer)
+    }
+
+    /// Asks a node of the server's cluster whether a prefilter drops a client outside of the mesh.
+    async fn ask_for_outsider(
+        &self,
+        client: IpAddr,
+        to: &Target,
+        clusters: &mut Clusters<'_>,
+    ) -> anyhow::Result<Answer> {
+        let context = match &to.name {
+            Name::Object { cluster: Some(cluster), .. } | Name::Node { cluster, .. } => cluster.clone(),
+            Name::Object { cluster: None, .. } => clusters.only(&self.to)?,
+            Name::Address(_) | Name::Host(_) => {
+                bail!("{}: name the server as CLUSTER/NAMESPACE/NAME or CLUSTER/NODE", self.to)
+            }
+        };
+        let name = clusters.open(&context).await?;
+        let cluster = &clusters.member(&name).context("the cluster of the server is open")?.cluster;
+        let status = cluster
+            .api
+            .clone()
+            .get_status(SUMMARY)
+            .await
+            .map_err(|status| cluster.error(&status))?
+            .into_inner();
+        let node = status.nodes.into_iter().find(|node| node.reporting);
+        let request = DepartRequest {
+            node: node.with_context(|| format!("no node of cluster {name} reports"))?.name,
+            destination: Some(Destination {
+                kind: Some(Kind::Address(client.to_string())),
+                ..Destination::default()
+            }),
+            protocol: Protocol::Icmp.number(),
+            port: ECHO_REQUEST,
+            ..DepartRequest::default()
+        };
+        let response =
+            cluster.trace().depart(request).await.map_err(|status| cluster.error(&status))?.into_inner();
+        let mut answer =
+            Answer::new(&self.from, &self.to, self.protocol.or(to.protocol).unwrap_or(Protocol::Tcp));
+        let steps =
+            response.ways.into_iter().flat_map(|way| way.steps).filter(|step| step.name == "prefilter");
+        answer.steps.extend(steps.map(|step| NodeStep { node: name.clone(), step }));
+        if answer.steps.is_empty() {
+            answer.allowed = None;
+            answer.unknown.push(format!(
+                "no prefilter drops {client}. Nothing else is examined for a client outside: clusterctl observe {name} --ip {client}"
+            ));
+        }
         Ok(answer)
     }
 

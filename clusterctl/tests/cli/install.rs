@@ -21,6 +21,7 @@ fn print_writes_all_manifests() {
             "Namespace",
             "CustomResourceDefinition",
             "CustomResourceDefinition",
+            "CustomResourceDefinition",
             "ConfigMap",
             "ServiceAccount",
             "ServiceAccount",

@@ -7,6 +7,12 @@
 {{- if and (eq (include "landbridge.isChained" .) "true") (or .Values.migration.enabled .Values.encryption.enabled) }}
 {{- fail "cni.chainingMode: it works with neither migration.enabled nor encryption.enabled" }}
 {{- end }}
+{{- if and (eq (include "landbridge.isChained" .) "true") (or .Values.bandwidthManager.enabled (ne .Values.loadBalancer.acceleration "disabled")) }}
+{{- fail "cni.chainingMode: it works with neither loadBalancer.acceleration nor bandwidthManager.enabled" }}
+{{- end }}
+{{- if and (ne .Values.loadBalancer.mode "snat") (or .Values.migration.enabled (eq (include "landbridge.isChained" .) "true")) }}
+{{- fail "loadBalancer.mode: beside another CNI, use snat" }}
+{{- end }}
 {{- if gt (int .Values.cluster.id) (int .Values.clustermesh.maxConnectedClusters) }}
 {{- fail "cluster.id: it is above clustermesh.maxConnectedClusters" }}
 {{- end }}
@@ -112,6 +118,12 @@ spec:
             - {name: LANDBRIDGE_AGENT_MASQUERADE, value: {{ .Values.enableIPv4Masquerade | quote }}}
             - {name: LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY, value: {{ .Values.socketLB.hostNamespaceOnly | quote }}}
             - {name: LANDBRIDGE_AGENT_LOCALHOST_NODE_PORTS, value: {{ .Values.nodePort.localhost | quote }}}
+            - {name: LANDBRIDGE_AGENT_ACCELERATION, value: {{ .Values.loadBalancer.acceleration | quote }}}
+            - {name: LANDBRIDGE_AGENT_FORWARDING_MODE, value: {{ .Values.loadBalancer.mode | quote }}}
+            {{- with .Values.loadBalancer.dsrClusters }}
+            - {name: LANDBRIDGE_AGENT_DSR_CLUSTERS, value: {{ join "," . | quote }}}
+            {{- end }}
+            - {name: LANDBRIDGE_AGENT_BANDWIDTH_MANAGER, value: {{ .Values.bandwidthManager.enabled | quote }}}
             - {name: LANDBRIDGE_AGENT_POLICY_AUDIT_MODE, value: {{ .Values.policyAuditMode | quote }}}
             - {name: LANDBRIDGE_AGENT_HOST_POLICY_AUDIT_MODE, value: {{ .Values.hostFirewall.auditMode | quote }}}
             {{- if and .Values.k8sServiceHost (ne .Values.k8sServiceHost "hostIP") }}

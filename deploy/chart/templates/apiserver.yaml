@@ -39,7 +39,7 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [ciliumnetworkpolicies.cilium.io, ciliumclusterwidenetworkpolicies.cilium.io, ciliumcidrgroups.cilium.io]
     verbs: [get]
-  - {apiGroups: [landbridge.io], resources: [globalservicepolicies], verbs: [list, watch]}
+  - {apiGroups: [landbridge.io], resources: [globalservicepolicies, prefilters], verbs: [list, watch]}
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies/status], verbs: [patch]}
   - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports], verbs: [list, watch]}
   {{- if .Values.clustermesh.mcsapi.enabled }}

@@ -19,6 +19,7 @@
 //! landbridge/local/pods/<namespace>/<pod>          LocalPod        node and identity of a pod
 //! landbridge/local/services/<namespace>/<service>  LocalService    frontends and local backends of a service
 //! landbridge/local/policies/<namespace>/<policy>   Policy          allowed and denied traffic
+//! landbridge/local/prefilters/<name>               PrefilterRecord sources that nodes drop
 //! landbridge/local/service-cidrs                   ServiceCidrs    CIDRs of the cluster IPs
 //! landbridge/local/direct-peers/clusters/<peer>    DirectPeer      how agents read its store, if they do
 //! landbridge/local/direct-peers/own-addresses      Addresses       what no peer may use
@@ -64,18 +65,19 @@ pub use encryption::{
     ClusterEncryption, EncryptionMode, InvalidPublicKey, NodeKeys, PublicKey, RetiredKeys, WIREGUARD_PORT,
 };
 pub use health::{
-    AppliedDrains, ConnectErrors, DrainedConnections, DropCount, Ejection, EjectionCause, EncryptedPaths,
-    EncryptionReport, FailoverReport, MapUsage, NodeReport, PathCounts, PathFault, PathReport, ProxyState,
-    ServiceReport, Validity, WireGuardKind, agent_certificate_key,
+    AppliedDrains, ConnectErrors, DrainedConnections, DropCount, EdgeReport, Ejection, EjectionCause,
+    EncryptedPaths, EncryptionReport, FailoverReport, MapUsage, NodeReport, PathCounts, PathFault,
+    PathReport, ProxyState, ServiceReport, UplinkReport, Validity, WireGuardKind, agent_certificate_key,
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
     Addresses, Affinity, BalanceAlgorithm, ClientKey, DirectPeer, DnsPattern, DnsRule, Entity,
-    ExternalAccess, Failover, HeaderMatch, HostPort, HttpRule, IcmpType, InvalidDnsPattern, KafkaApi,
-    KafkaRole, KafkaRule, LabelExpression, LabelKey, LabelOperator, Layer7Rules, LoadBalancing, LocalBackend,
-    LocalBackendPort, LocalPod, LocalPort, LocalService, MIGRATED_LABEL, Mismatch, NodePortRange,
-    PassiveHealth, PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, RateLimits, Selector,
-    ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, count_backends, stopped_fault_key,
+    ExternalAccess, Failover, ForwardingMode, HeaderMatch, HostPort, HttpRule, IcmpType, InvalidDnsPattern,
+    KafkaApi, KafkaRole, KafkaRule, LabelExpression, LabelKey, LabelOperator, Layer7Rules, LoadBalancing,
+    LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MIGRATED_LABEL, Mismatch,
+    NodePortRange, PassiveHealth, PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName,
+    PrefilterRecord, RateLimits, Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy,
+    count_backends, stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,

@@ -9,6 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
@@ -169,8 +170,24 @@ impl Host {
     /// # Errors
     /// [`LabError::Io`] if the interface does not exist or refuses the frame.
     pub fn send_frame(&self, interface: &str, frame: &[u8]) -> Result<(), LabError> {
-        self.inside(|| PacketSocket::open(interface, View::Both)?.send(frame))?
-            .context(|| format!("send a frame through {interface} of {}", self.name()))
+        self.send_frames(interface, &[frame]).map(drop)
+    }
+
+    /// Sends frames as fast as possible, and returns the time. That includes their way through the other hosts, because the
+    /// kernel handles them on the CPU of the sender.
+    ///
+    /// # Errors
+    /// As for [`Host::send_frame`].
+    pub fn send_frames(
+        &self,
+        interface: &str,
+        frames: &[impl AsRef<[u8]> + Sync],
+    ) -> Result<Duration, LabError> {
+        let send = || {
+            let (socket, start) = (PacketSocket::open(interface, View::Nothing)?, Instant::now());
+            frames.iter().try_for_each(|frame| socket.send(frame.as_ref())).map(|()| start.elapsed())
+        };
+        self.inside(send)?.context(|| format!("send a frame through {interface} of {}", self.name()))
     }
 
     /// The process IDs of the host, and of the pods of a node.

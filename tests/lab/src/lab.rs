@@ -207,6 +207,27 @@ impl Lab {
         self.folder.path()
     }
 
+    /// Makes the cables of a cluster's nodes fit for XDP, as real ones are.
+    ///
+    /// A veth interface gets packets without checksums. What its program sends back is lost, unless the other end has GRO.
+    ///
+    /// # Errors
+    /// [`LabError`] if there is no such cluster, or ethtool fails.
+    pub fn allow_xdp(&self, cluster: &str) -> Result<(), LabError> {
+        let switch = self.host(cluster)?;
+        let nodes =
+            self.spec().clusters.iter().find(|spec| spec.name == cluster).map_or(0, |spec| spec.nodes);
+        for number in 1..=nodes {
+            let output =
+                switch.run("ethtool", ["-K", &format!("{cluster}{number}"), "tx", "off", "gro", "on"])?;
+            if !output.status.success() {
+                let log = String::from_utf8_lossy(&output.stderr).into_owned();
+                return Err(LabError::ProgramEnded { program: "ethtool".to_owned(), log });
+            }
+        }
+        Ok(())
+    }
+
     /// The folder with the logs and the data of all programs.
     pub fn data(&self) -> &Path {
         &self.data

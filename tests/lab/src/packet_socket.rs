@@ -23,6 +23,8 @@ pub(crate) enum View {
     Incoming,
     /// Packets of both directions, without that header.
     Both,
+    /// None: the socket only sends.
+    Nothing,
 }
 
 impl PacketSocket {
@@ -30,6 +32,9 @@ impl PacketSocket {
         // With protocol 0 the socket receives nothing before `bind`, so no packets of other interfaces.
         let fd = socket()?;
         let index = c_int::try_from(netdevice::name_to_index(&fd, interface)?).map_err(io::Error::other)?;
+        if view == View::Nothing {
+            return bind(fd.as_fd(), index, 0).map(|()| Self { fd });
+        }
         set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &RECEIVE_BUFFER_BYTES)?;
         if view == View::Incoming {
             set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_VNET_HDR, &1)?;
@@ -42,7 +47,7 @@ impl PacketSocket {
             mr_address: [0; 8],
         };
         set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP, &promiscuous)?;
-        bind(fd.as_fd(), index)?;
+        bind(fd.as_fd(), index, libc::ETH_P_ALL)?;
         Ok(Self { fd })
     }
 
@@ -106,8 +111,8 @@ fn set_option<T>(fd: BorrowedFd<'_>, level: c_int, name: c_int, value: &T) -> io
 }
 
 #[expect(unsafe_code, reason = "rustix has no address of packet sockets")]
-fn bind(fd: BorrowedFd<'_>, index: c_int) -> io::Result<()> {
-    let protocol = u16::try_from(libc::ETH_P_ALL).expect("an EtherType has 16 bits").to_be();
+fn bind(fd: BorrowedFd<'_>, index: c_int, protocol: c_int) -> io::Result<()> {
+    let protocol = u16::try_from(protocol).expect("an EtherType has 16 bits").to_be();
     let family = u16::try_from(libc::AF_PACKET).expect("an address family has 16 bits");
     // SAFETY: all fields of the address are numbers, for which zero is valid.
     let mut address: libc::sockaddr_ll = unsafe { mem::zeroed() };

@@ -5,8 +5,8 @@
 //!                                      ─► runs job/command as root ─► writes job/status ─► powers off
 //! ```
 //!
-//! The guest has no network device, and what it writes is lost. Its clock counts instructions, so timeouts in the guest do not
-//! depend on the load of this machine, and measurements there mean nothing.
+//! The guest has no network, only two cards with a cable between them, after `modprobe virtio_net`. What it writes is lost. Its
+//! clock counts instructions, so timeouts in the guest do not depend on the load of this machine, and its speed means nothing.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -93,6 +93,10 @@ impl GuestKernel {
             "3G",
         ]);
         qemu.args(["-nodefaults", "-nic", "none", "-display", "none", "-serial", "stdio", "-no-reboot"]);
+        for name in ["one", "other"] {
+            qemu.args(["-netdev", &format!("hubport,id={name},hubid=0")]);
+            qemu.args(["-device", &format!("virtio-net-pci,netdev={name},romfile=")]);
+        }
         let modules = self.folder.join("lib/modules");
         for (tag, path, access) in [
             ("host", Path::new("/"), ",readonly=on"),

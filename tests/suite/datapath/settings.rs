@@ -13,6 +13,7 @@ use super::fixture::{one_node, options};
 
 const DIRECT: u32 = NodeConfig::DIRECT;
 const MASQUERADE: u32 = NodeConfig::MASQUERADE;
+const XDP: u32 = NodeConfig::XDP;
 const HOST_SOCKETS_ONLY: u32 = NodeConfig::HOST_SOCKETS_ONLY;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -57,8 +58,8 @@ impl Settings {
 
 /// Each routing, with and without masquerading, for each IP family. The other settings take turns.
 const ALL: [Settings; 14] = [
-    Settings::new(MASQUERADE, Families::Both, 2, false),
-    Settings::new(DIRECT | MASQUERADE | HOST_SOCKETS_ONLY, Families::Both, 2, true),
+    Settings::new(MASQUERADE | XDP, Families::Both, 2, false),
+    Settings::new(DIRECT | MASQUERADE | HOST_SOCKETS_ONLY | XDP, Families::Both, 2, true),
     Settings::new(MASQUERADE, Families::Both, 1, true),
     Settings::new(DIRECT | MASQUERADE, Families::Both, 1, false),
     Settings::new(0, Families::Both, 1, false),
@@ -66,8 +67,8 @@ const ALL: [Settings; 14] = [
     Settings::new(MASQUERADE | HOST_SOCKETS_ONLY, Families::Ipv4, 1, false),
     Settings::new(DIRECT | MASQUERADE, Families::Ipv4, 1, false),
     Settings::new(0, Families::Ipv4, 0, true),
-    Settings::new(DIRECT, Families::Ipv4, 2, false),
-    Settings::new(MASQUERADE, Families::Ipv6, 1, false),
+    Settings::new(DIRECT | XDP, Families::Ipv4, 2, false),
+    Settings::new(MASQUERADE | XDP | NodeConfig::GENEVE, Families::Ipv6, 1, false),
     Settings::new(DIRECT | MASQUERADE, Families::Ipv6, 2, false),
     Settings::new(HOST_SOCKETS_ONLY, Families::Ipv6, 0, false),
     Settings::new(DIRECT, Families::Ipv6, 1, true),
@@ -95,12 +96,17 @@ fn assert_programs_load(all: &[Settings], budget: u32) {
             kernel.has(Feature::TcxLinks) && !settings.is_clsact
         );
         let counts = datapath.verified_instructions().unwrap();
-        assert_eq!(counts.len(), 46);
+        assert_eq!(counts.len(), if settings.flags & XDP == 0 { 49 } else { 51 });
         println!(
             "{settings:?}: the largest program is {:?}",
             counts.iter().max_by_key(|(_, count)| count).unwrap()
         );
-        assert!(counts.iter().all(|(_, count)| (1..budget).contains(count)), "{settings:?}: {counts:?}");
+        // XDP does in one program what tc does in five.
+        let budget = |name: &str| if name == "xdp_uplink" { 2 * budget } else { budget };
+        assert!(
+            counts.iter().all(|(name, count)| (1..budget(name)).contains(count)),
+            "{settings:?}: {counts:?}"
+        );
     }
 }
 

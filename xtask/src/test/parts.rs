@@ -71,6 +71,7 @@ const PARTS: &[Part] = &[
             "kernels::encryption_works_on_6_1",
             "kernels::geneve_works_on_6_1",
             "kernels::second_tries_work_on_6_1",
+            "kernels::xdp_and_pacing_work_on_6_1",
             "kernels::the_check_names_what_a_node_lacks_on_6_1",
         ],
     ),
@@ -83,6 +84,7 @@ const PARTS: &[Part] = &[
             "kernels::rules_for_requests_work_on_6_12",
             "kernels::encryption_works_on_6_12",
             "kernels::geneve_works_on_6_12",
+            "kernels::xdp_and_pacing_work_on_6_12",
         ],
     ),
     part("kernels", Level::Full, &[guest(LINUX_6_18)], &["kernels::programs_load_on_6_18"]),
@@ -94,6 +96,7 @@ const PARTS: &[Part] = &[
         &[],
         &[
             "datapath::settings::the_verifier_accepts_all_programs",
+            "edge::guest::virtio_net_has_xdp_and_pods_are_paced",
             "encryption::geneve_replaces_vxlan_with_and_without_encryption",
             "kernels::guest::connected_clusters_pass_packets",
             "layer7::a_request_passes_both_proxies",
@@ -183,6 +186,18 @@ const PARTS: &[Part] = &[
             "encryption::nodes_without_ipv4_encrypt",
             "encryption::the_kernel_and_the_library_work_with_each_other",
             "encryption::ways::every_way_is_encrypted_whatever_happens_to_a_node",
+        ],
+    )
+    .with_root(),
+    part(
+        "edge",
+        Level::Full,
+        &[],
+        &[
+            "edge::a_prefilter_holds_a_million_prefixes",
+            "edge::direct_return_needs_the_consent_of_both_clusters_and_of_the_network",
+            "edge::direct_return_works_with_direct_routing",
+            "edge::direct_return_works_with_tunnels",
         ],
     )
     .with_root(),

@@ -8,6 +8,7 @@ use landbridge_kvstore_schema::{
     RecordName, RetiredKeys, ServiceCidrs, cluster_of_config_key,
 };
 
+use super::hosts::KUBERNETES_API;
 use super::{BlockUsers, Mesh, Peer};
 use crate::ApplyError;
 use crate::address_ranges::Range;
@@ -205,6 +206,9 @@ impl Mesh {
                 .map_err(|_| ApplyError::Name { key: key.to_owned(), part: "cluster" })?;
             return self.apply_drains(&peer, key, value);
         }
+        if let ["prefilters", name] = segments[..] {
+            return self.apply_prefilter(name, key, value);
+        }
         let [folder @ ("pods" | "services" | "policies"), namespace, name] = segments[..] else {
             return Ok(());
         };
@@ -260,6 +264,9 @@ impl Mesh {
             self.recompute();
         }
         self.note_service(name, before.as_ref());
+        if *name == *KUBERNETES_API {
+            self.note_api_servers();
+        }
         Ok(applied?)
     }
 

@@ -76,6 +76,11 @@ impl Mesh {
         let pods = &self.unmanaged.lasting;
         let unmanaged =
             pods.first().map(|pod| Problem::UnmanagedPods { pods: pods.len(), example: pod.clone() });
-        unmanaged.into_iter().chain((self.other_cni == OtherCni::Migration).then_some(Problem::Migration))
+        let of_mode = match self.other_cni {
+            OtherCni::Migration => Some(Problem::Migration),
+            OtherCni::Chained if !self.prefilters.is_empty() => Some(Problem::ChainedPrefilter),
+            OtherCni::Chained | OtherCni::None => None,
+        };
+        unmanaged.into_iter().chain(of_mode)
     }
 }

@@ -114,6 +114,8 @@ pub enum StepKind {
     Egress,
     /// The way between the nodes.
     Route,
+    /// The sources that the uplinks drop.
+    Prefilter,
     /// The check of the sender at the receiver's node.
     Arrival,
     /// The policies of the receiver.
@@ -145,6 +147,7 @@ impl StepKind {
             Self::Dns => "dns",
             Self::Egress => "egress",
             Self::Route => "route",
+            Self::Prefilter => "prefilter",
             Self::Arrival => "arrival",
             Self::Ingress => "ingress",
             Self::Proxy => "proxy",

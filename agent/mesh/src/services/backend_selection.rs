@@ -42,6 +42,7 @@ use crate::ServiceSpec;
 use crate::maps::protocol_numbers;
 use crate::services::backend_weights::{BackendShare, Destination, Group, with_weights};
 use crate::services::can_translate;
+use crate::services::dsr::DsrBackends;
 use crate::services::failover::{Health, loads};
 use crate::services::frontends::{BackendScope, Frontend};
 use crate::services::nearest_backends::{Nearness, retain_nearest};
@@ -54,6 +55,7 @@ pub(crate) struct Candidates<'a> {
     pub(crate) clusters: BTreeMap<u16, Member<'a>>,
     /// Differs between nodes, so that they do not all have the same standby backends.
     pub(crate) seed: usize,
+    pub(crate) dsr: DsrBackends,
 }
 
 /// A cluster that has the service.
@@ -191,7 +193,7 @@ impl Candidates<'_> {
         let conditions = self.by_condition(frontend);
         let backends = self.best(service, frontend, &conditions);
         if frontend.key.protocol != TCP {
-            return ServiceSpec { settings, backends, standby: Vec::new() };
+            return self.dsr.mark(&frontend.key, ServiceSpec { settings, backends, standby: Vec::new() });
         }
         let PassiveHealth { connect_tries, eject_after, .. } = service.balance.failover.passive_health;
         let tries = connect_tries.clamp(1, PassiveHealth::MAX_TRIES);
@@ -201,7 +203,8 @@ impl Candidates<'_> {
         let timeout_shift = shifts.min().filter(|_| settings.affinity_seconds == 0).unwrap_or_default();
         let standby =
             if tries > 1 || eject_after > 0 { self.standby(&conditions, &backends) } else { Vec::new() };
-        ServiceSpec { settings: ServiceSettings { tries, timeout_shift, ..settings }, backends, standby }
+        let settings = ServiceSettings { tries, timeout_shift, ..settings };
+        self.dsr.mark(&frontend.key, ServiceSpec { settings, backends, standby })
     }
 
     /// Returns some ready backends that are not `in_use`: the best ones of each cluster in turn.

@@ -6,12 +6,12 @@ use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Address, CidrKey, ServiceKey, SourceKey};
 use landbridge_kvstore_schema::{
-    ExternalAccess, HostPort, LandbridgeRecord, LocalBackend, LocalPod, LocalPort, LocalService, Protocol,
-    RateLimits, TrafficPolicy,
+    ExternalAccess, ForwardingMode, HostPort, LandbridgeRecord, LocalBackend, LocalPod, LocalPort,
+    LocalService, Protocol, RateLimits, TrafficPolicy,
 };
 
 use super::fixture::*;
-use crate::{HealthCheck, MapContents, MapLimits, Mesh, Pass, PassScope, Problem};
+use crate::{DsrSettings, HealthCheck, MapContents, MapLimits, Mesh, Pass, PassScope, Problem};
 
 const HTTP: Port = ("http", Protocol::Tcp, 8080);
 const VIP: &str = "10.96.0.10";
@@ -433,4 +433,44 @@ fn host_ports_lead_to_the_pod_at_addresses_of_this_node() {
     full.desired();
     let has_no_room = |problem: &Problem| matches!(problem, Problem::HostPortWithoutRoom { .. });
     assert!(full.problems().iter().any(has_no_room), "{:?}", full.problems());
+}
+
+#[test]
+fn only_pods_of_other_nodes_reply_directly_and_those_of_peers_only_with_consent() {
+    use ForwardingMode::{Dsr, Hybrid, Snat};
+    let direct = |mode, annotation, clusters: &[&str], change: fn(&mut LocalService)| {
+        let mut service = service();
+        service.balance.forwarding_mode = annotation;
+        service.backends.insert(ip("172.30.1.2"), ready_backend(&[HTTP]));
+        change(&mut service);
+        let mut mesh = with(&service)
+            .with_dsr(DsrSettings { mode, clusters: clusters.iter().map(|name| cluster(name)).collect() });
+        let mut found = BTreeSet::new();
+        for (key, spec) in mesh.desired().services {
+            let marked = spec.backends.iter().filter(|backend| backend.has_dsr == 1);
+            found.extend(
+                marked
+                    .inspect(|_| assert_eq!(key.scope, ServiceKey::EXTERNAL))
+                    .map(|backend| IpAddr::from(backend.address).to_string()),
+            );
+        }
+        assert_eq!(mesh.dsr_senders().contains(&address("172.30.2.1")), !clusters.is_empty());
+        Vec::from_iter(found).join(" ")
+    };
+    assert_eq!(direct(Snat, None, &[], |_| {}), "");
+    assert_eq!(direct(Snat, Some(Dsr), &[], |_| {}), "10.1.2.9");
+    assert_eq!(direct(Dsr, Some(Snat), &["b"], |_| {}), "");
+    assert_eq!(direct(Hybrid, None, &["b"], |_| {}), "10.1.2.9 10.2.1.9");
+    assert_eq!(
+        direct(Dsr, None, &[], |service| service.balance.failover.passive_health.max_connections = 9),
+        ""
+    );
+    let by_udp = |service: &mut LocalService| {
+        service.ports[0].protocol = Protocol::Udp;
+        service
+            .backends
+            .values_mut()
+            .for_each(|backend| *backend = ready_backend(&[("http", Protocol::Udp, 53)]));
+    };
+    assert_eq!([Dsr, Hybrid].map(|mode| direct(mode, None, &[], by_udp)), ["10.1.2.9", ""]);
 }

@@ -39,6 +39,9 @@ pub(crate) struct EndpointRecord {
     /// All addresses, if another CNI has created the interface. It also deletes it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) chained: Vec<IpAddr>,
+    /// The highest rate of its egress in bits per second, if that is paced. Otherwise 0.
+    #[serde(default)]
+    pub(crate) paced_rate: u64,
     /// Set once the CNI plugin has created the interface.
     pub(crate) activation: Option<Activation>,
 }

@@ -119,10 +119,18 @@ impl EndpointTable {
             address,
             host_interface,
             chained,
+            paced_rate: 0,
             activation: None,
         };
         self.last = Some(address);
         Ok(self.records.entry(attachment.clone()).or_insert(record))
+    }
+
+    /// Sets [`EndpointRecord::paced_rate`], before the endpoint is activated.
+    pub(crate) fn pace(&mut self, attachment: &Attachment, bits_per_second: u64) {
+        if let Some(record) = self.records.get_mut(attachment).filter(|record| record.activation.is_none()) {
+            record.paced_rate = bits_per_second;
+        }
     }
 
     /// Stores the interface of an endpoint. Does nothing for an unknown endpoint.

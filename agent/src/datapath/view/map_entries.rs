@@ -143,6 +143,7 @@ impl NodeState<'_> {
             Algorithm::Random => "random",
             Algorithm::RoundRobin => "round robin",
             Algorithm::Maglev => "maglev",
+            Algorithm::TupleHash => "hash",
         };
         Service {
             name,

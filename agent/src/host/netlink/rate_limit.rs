@@ -36,9 +36,25 @@ impl Netlink {
         message.header.parent = TcHandle::ROOT;
         message.attributes =
             vec![TcAttribute::Kind("tbf".to_owned()), TcAttribute::Options(token_bucket(rate / 8))];
-        let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(message));
-        request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        let failed = || super::failed(format!("limit the rate of interface {index} to {rate} bit/s"));
+        let action = format!("limit the rate of interface {index} to {rate} bit/s");
+        self.change_qdisc(
+            RouteNetlinkMessage::NewQueueDiscipline(message),
+            NLM_F_CREATE | NLM_F_REPLACE,
+            action,
+        )
+        .await
+    }
+
+    /// Sends a request about a queueing discipline. rtnetlink has builders for few kinds.
+    pub(super) async fn change_qdisc(
+        &self,
+        message: RouteNetlinkMessage,
+        flags: u16,
+        action: String,
+    ) -> Result<(), NetlinkError> {
+        let mut request = NetlinkMessage::from(message);
+        request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
+        let failed = || super::failed(action.clone());
         let mut replies = self.handle.clone().request(request).map_err(failed())?;
         while let Some(reply) = replies.next().await {
             if let NetlinkPayload::Error(error) = reply.payload {

@@ -6,7 +6,7 @@ use landbridge_api::admin::DrainStatus;
 use landbridge_api::checks::{self, Check};
 use landbridge_kvstore_schema::{ClusterName, MapUsage, ObjectName, Validity};
 
-use super::{PeerSnapshot, StatusSnapshot, drain_effects, encryption, links, service_health};
+use super::{PeerSnapshot, StatusSnapshot, drain_effects, edge, encryption, links, service_health};
 
 /// The problems of a cluster, with the checks that failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -80,6 +80,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Pro
     problems.extend(&checks::DRILL, faults.into_iter().map(describe));
     node_problems(snapshot, &mut problems);
     encryption::problems(snapshot, &mut problems);
+    edge::problems(&snapshot.reports, &mut problems);
     links::problems(&snapshot.reports, &mut problems);
     service_health::problems(&snapshot.reports, &mut problems);
     drain_effects::problems(snapshot, drains, &mut problems);

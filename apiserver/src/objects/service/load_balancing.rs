@@ -6,8 +6,8 @@ use landbridge_kvstore_schema::{BalanceAlgorithm, ClusterName, LoadBalancing};
 
 use super::types;
 use crate::objects::annotations::{
-    ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, MAX_CONNECTIONS, MAX_EJECTED, MAX_ERRORS,
-    MIN_HEALTHY, ORDER, SLOW_START, WEIGHTS,
+    ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, FORWARDING_MODE, MAX_CONNECTIONS, MAX_EJECTED,
+    MAX_ERRORS, MIN_HEALTHY, ORDER, SLOW_START, WEIGHTS,
 };
 use crate::objects::fields::{FieldError, FieldPath, Warnings};
 use crate::objects::service_policy::{self, FailoverSettings};
@@ -39,7 +39,8 @@ pub(super) fn load_balancing(
         }
     };
     let session_affinity_seconds = session_affinity_seconds(spec)?;
-    Ok(LoadBalancing { algorithm, session_affinity_seconds, ..LoadBalancing::default() })
+    let forwarding_mode = annotation(annotations, warnings, FORWARDING_MODE, str::parse);
+    Ok(LoadBalancing { algorithm, session_affinity_seconds, forwarding_mode, ..LoadBalancing::default() })
 }
 
 /// Reads the annotations for failover between clusters. Invalid ones are ignored with a warning.

@@ -71,6 +71,9 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
     for (old, new) in before.policies.diff(&after.policies).map(|change| sides(&change)) {
         affected.extend(old.or(new).map(|policy| Subject::Policy(policy.name.clone())));
     }
+    for (old, new) in before.prefilters.diff(&after.prefilters).map(|change| sides(&change)) {
+        affected.extend(old.or(new).map(|prefilter| Subject::Prefilter(prefilter.name.clone())));
+    }
     affected.extend(referring_policies(before, after));
     affected
 }

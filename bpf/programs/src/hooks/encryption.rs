@@ -94,7 +94,7 @@ pub fn stop_loop(ctx: TcContext) -> i32 {
 }
 
 const SOURCE: u32 = 0;
-const DESTINATION: u32 = 1;
+pub const DESTINATION: u32 = 1;
 
 /// Reads the [`SOURCE`] or the [`DESTINATION`] of a packet. Returns 0 if it is not IP.
 #[unsafe(no_mangle)]

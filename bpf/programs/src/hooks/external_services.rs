@@ -8,7 +8,8 @@
 //!  client ◄─ external_reply ◄┈ from_pod, from_overlay, uplink_to_node
 //! ```
 //!
-//! A backend on this node sees the client's address, one on another node sees the address of this node.
+//! A backend on this node sees the client's address, one on another node sees the address of this node, unless it has
+//! [direct server return](super::dsr). [XDP](super::xdp) may take the packets for other nodes before they get here.
 //!
 //! Dotted arrows are [tail calls](crate::packet::tail_calls). Replies of the node itself are translated by
 //! `to_uplink` and `to_overlay`.
@@ -26,12 +27,11 @@
 use core::hint::black_box;
 
 use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
-use landbridge_bpf_maps::{
-    Address, Direction, Endpoint, NodeNumber, Reason, ServiceFlow, Step, TracePoint, identity,
-};
-use landbridge_bpf_verdict::{ConntrackStatus, Flow, Scope, Translated, icmp_error::IcmpError};
+use landbridge_bpf_maps::{Address, Direction, NodeNumber, Reason, ServiceFlow, Step, TracePoint, identity};
+use landbridge_bpf_verdict::{ConntrackStatus, Flow, Fragments, Scope, Translated, icmp_error::IcmpError};
 
-use crate::config::{overlay_interface, to_underlay};
+use crate::config::{is_direct, overlay_interface, to_underlay};
+use crate::hooks::dsr;
 use crate::hooks::overlay::pass_to_node;
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::frame::{
@@ -45,10 +45,12 @@ use crate::packet::routing::uplink_towards;
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
 use crate::packet::tunnel::TUNNEL_KEY_SET;
 use crate::packet::tunnel::{node_underlay, set_tunnel_key};
-use crate::services::nat::{Client, dnat_to, find_backend, has_backends_elsewhere, reverse_dnat_external};
+use crate::services::nat::{
+    dnat_to, find_external_backend, has_backends_elsewhere, reverse_dnat_external, track_request,
+};
 use crate::state::masquerade::{MasqueradeClient, Translation, masquerade_source, reverse_masquerade};
 use crate::state::metrics::count;
-use crate::state::tables::{endpoint, has_tunnel, ipcache_entry, sender_entry};
+use crate::state::tables::{Maps, endpoint, has_tunnel, ipcache_entry, sender_entry};
 
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;
@@ -57,6 +59,13 @@ const IN: Direction = Direction::Ingress;
 #[classifier]
 pub fn external_dnat(ctx: TcContext) -> i32 {
     let outcome = dnat(&ctx);
+    finish(&ctx, outcome)
+}
+
+/// Refuses the packet of an external client. In place of a peer, its arguments have the drop reason, and an MTU above that.
+#[classifier]
+pub fn external_error(ctx: TcContext) -> i32 {
+    let outcome = drop_with_error(&ctx);
     finish(&ctx, outcome)
 }
 
@@ -115,27 +124,43 @@ fn dnat(ctx: &TcContext) -> Outcome {
         trace_arrival(ctx, &flow, TracePoint::FromNetwork, IN, (peer, identity::HOST));
     }
     let mut backend = ServiceFlow::default();
-    let is_service = match find_backend(ctx, &mut flow, Client::EXTERNAL, &mut backend) {
+    let (reason, mtu) = match find_external_backend(ctx, &mut flow, &mut backend) {
         // If other nodes have backends, a load balancer may send the client's next attempt there. kube-proxy is silent, too.
         Err(reason)
             if reason == Reason::CONNECTION_LIMIT
                 || reason == Reason::NO_SERVICE_BACKEND && !has_backends_elsewhere(&flow) =>
         {
-            return drop_with_error(ctx, &flow, IcmpError::PortUnreachable, reason);
+            (reason, 0)
         }
-        found => found.or_drop(IN)?,
+        Err(reason) => return Err(reason).or_drop(IN),
+        // Not a service: the packet is for this node. The stack has no room to keep `is_tunnelled`.
+        Ok(false) if TailCallArgs::read(ctx).peer == identity::UNKNOWN => return Ok(PASS),
+        Ok(false) => return pass_to_node(ctx, &flow, peer),
+        Ok(true) if is_ttl_expired(&flow) => (Reason::TTL_EXCEEDED, 0),
+        Ok(true) => {
+            let node = ipcache_entry(&backend.address).node;
+            let error = if backend.has_dsr() || has_tunnel(node) {
+                tunnel_mtu_error(ctx, &flow, node).or_drop(IN)?
+            } else {
+                None
+            };
+            let Some(IcmpError::PacketTooBig(mtu)) = error else {
+                return send_to_backend(ctx, &mut flow, &mut backend, peer);
+            };
+            (Reason::FRAGMENTATION_NEEDED, mtu)
+        }
     };
-    if !is_service {
-        // Not a service: the packet is for this node.
-        return if is_tunnelled { pass_to_node(ctx, &flow, peer) } else { Ok(PASS) };
+    TailCallArgs { peer: u32::from(mtu) << 8 | u32::from(reason.0), status: ConntrackStatus::default() }
+        .write(ctx);
+    tail_call(ctx, Step::ExternalError, IN)
+}
+
+#[inline(always)]
+fn send_to_backend(ctx: &TcContext, flow: &mut Flow, backend: &mut ServiceFlow, peer: u32) -> Outcome {
+    if backend.has_dsr() {
+        return dsr::forward(ctx, flow, backend, peer);
     }
-    if is_ttl_expired(&flow) {
-        return drop_with_error(ctx, &flow, IcmpError::TimeExceeded, Reason::TTL_EXCEEDED);
-    }
-    if let Some(error) = tunnel_mtu_error(ctx, &flow, ipcache_entry(&backend.address).node).or_drop(IN)? {
-        return drop_with_error(ctx, &flow, error, Reason::FRAGMENTATION_NEEDED);
-    }
-    dnat_to(ctx, &mut flow, &mut backend).or_drop(IN)?;
+    dnat_to(ctx, flow, backend).or_drop(IN)?;
     TailCallArgs { peer, status: ConntrackStatus::default() }.write(ctx);
     tail_call(ctx, Step::ExternalPolicy, IN)
 }
@@ -143,8 +168,17 @@ fn dnat(ctx: &TcContext) -> Outcome {
 /// Drops a packet and sends its client an ICMP error. The source is the address that the client called, since
 /// it may not know others of this node.
 #[inline(always)]
-fn drop_with_error(ctx: &TcContext, flow: &Flow, error: IcmpError, reason: Reason) -> Outcome {
-    if !reply_with_error_from(ctx, flow, ErrorSource::Called, error, reason, IN) {
+fn drop_with_error(ctx: &TcContext) -> Outcome {
+    let TailCallArgs { peer: about, .. } = TailCallArgs::read(ctx);
+    let mut flow = Flow::default();
+    read_packet(ctx, &mut flow).or_drop(IN)?;
+    let reason = Reason(about as u8);
+    let error = match reason {
+        Reason::FRAGMENTATION_NEEDED => IcmpError::PacketTooBig((about >> 8) as u16),
+        Reason::TTL_EXCEEDED => IcmpError::TimeExceeded,
+        _ => IcmpError::PortUnreachable,
+    };
+    if !reply_with_error_from(ctx, &flow, ErrorSource::Called, error, reason, IN) {
         return Ok(DROP);
     }
     send_towards(ctx, ipcache_entry(&flow.source).node, identity::REMOTE_NODE, || interface(ctx))
@@ -188,12 +222,9 @@ fn check_policy(ctx: &TcContext) -> Outcome {
         Some(receiver) => receiver.identity,
         None => ipcache_entry(&flow.destination).identity,
     };
-    // The connection is tracked at an endpoint without rules, as if the client were a pod of this node.
-    let status = if flow.is_error() {
-        ConntrackStatus::default()
-    } else {
-        check_endpoint(ctx, &black_box(Endpoint::default()), OUT, &mut flow, backend).or_drop(IN)?
-    };
+    Maps.fill_in_ports(&mut flow).or_drop(IN)?;
+    let status = track_request(&flow, backend, false).or_drop(IN)?;
+    Maps.remember_ports(&flow);
     let Some(receiver) = receiver else {
         if backend != identity::HOST {
             TailCallArgs { peer, status }.write(ctx);
@@ -265,6 +296,9 @@ fn reply(ctx: &TcContext) -> Outcome {
     let Some(status) = reverse_dnat_external(ctx, &mut flow).or_drop(OUT)? else {
         return dropped(Reason::SERVICE_FLOW_EXPIRED);
     };
+    if is_direct() {
+        dsr::clamp_segment_size(ctx.skb.skb, &flow);
+    }
     decrement_ttl(ctx, &flow)?;
     let client = ipcache_entry(&flow.destination);
     let action = send_towards(ctx, client.node, identity::REMOTE_NODE, || uplink_towards(ctx, &flow))?;

@@ -54,6 +54,9 @@ fn ingress(ctx: &TcContext) -> Outcome {
     }
     let mut tunnel = TunnelKey::default();
     read_arrival_key(ctx, &mut tunnel).or_drop(IN)?;
+    if tunnel.identity == identity::DSR {
+        return tail_call(ctx, Step::DsrArrival, IN);
+    }
     let tunnel_source = &tunnel.source;
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {

@@ -18,10 +18,10 @@ use crate::packet::events::{trace, trace_arrival};
 use crate::packet::frame::{Dropped, OrDrop, Outcome, PASS, deliver, finish, is_ttl_expired, read_packet};
 use crate::packet::icmp_error::tunnel_mtu_error;
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
-use crate::services::nat::{self, Client, dnat_to, find_backend, reverse_dnat};
+use crate::services::nat::{self, dnat_to, find_backend, reverse_dnat};
 use crate::state::connections::is_reply;
 use crate::state::metrics::count;
-use crate::state::tables::{Maps, endpoint, ipcache_entry, is_unused};
+use crate::state::tables::{Maps, endpoint, has_tunnel, ipcache_entry, is_unused};
 
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;
@@ -70,7 +70,7 @@ fn dnat(ctx: &TcContext) -> Outcome {
         ));
     }
     let mut receiver = ServiceFlow::default();
-    let has_receiver = match find_backend(ctx, &mut flow, Client::pod(sender), &mut receiver) {
+    let has_receiver = match find_backend(ctx, &mut flow, sender, &mut receiver) {
         Err(reason @ (Reason::NO_SERVICE_BACKEND | Reason::CONNECTION_LIMIT)) => Err(reason),
         // In a service CIDR, but no service has this address and port. Replies go to a host that has such an address
         // nevertheless.
@@ -86,8 +86,9 @@ fn dnat(ctx: &TcContext) -> Outcome {
         }
     };
     if has_receiver {
-        if let Some(error) =
-            tunnel_mtu_error(ctx, &flow, ipcache_entry(&receiver.address).node).or_drop(OUT)?
+        let node = ipcache_entry(&receiver.address).node;
+        if has_tunnel(node)
+            && let Some(error) = tunnel_mtu_error(ctx, &flow, node).or_drop(OUT)?
         {
             return Ok(drop_with_error(ctx, &flow, sender.interface, error, Reason::FRAGMENTATION_NEEDED));
         }

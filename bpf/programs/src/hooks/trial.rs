@@ -19,6 +19,12 @@ pub fn no_op(_: TcContext) -> i32 {
     PASS
 }
 
+/// Benchmark: a program that only sends the packet back.
+#[aya_ebpf::macros::xdp(frags)]
+pub fn xdp_bounce(_: aya_ebpf::programs::XdpContext) -> u32 {
+    aya_ebpf::bindings::xdp_action::XDP_TX
+}
+
 /// Benchmark: a program that only sends the packet into a tunnel.
 #[classifier]
 pub fn encapsulate(ctx: TcContext) -> i32 {

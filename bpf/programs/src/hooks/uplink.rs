@@ -24,6 +24,7 @@ use crate::packet::rewrite::{End, rewrite};
 use crate::packet::routing::is_left_to_stack;
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
 use crate::services::nat::{Client, forget_external_flow, is_for_service, reverse_dnat_external};
+use crate::state::edge::is_prefiltered;
 use crate::state::masquerade::{
     MasqueradeClient, Translation, masquerade_source, may_be_masquerade_reply, reverse_masquerade,
 };
@@ -93,7 +94,12 @@ fn ingress(ctx: &TcContext) -> Outcome {
         return tail_call(ctx, Step::HeldFragment, IN);
     }
     let mut flow = Flow::default();
-    let Ok(Scope::Network) = read_packet(ctx, &mut flow) else { return Ok(PASS) };
+    let parsed = read_packet(ctx, &mut flow);
+    // Also behind XDP, which an uplink may lack.
+    if parsed != Ok(Scope::Link) && is_prefiltered(&flow) != 0 {
+        return dropped(Reason::PREFILTERED);
+    }
+    let Ok(Scope::Network) = parsed else { return Ok(PASS) };
     let generation = generation();
     if endpoint(&flow.source).is_some() {
         // Pods of this node are not outside.

@@ -1,21 +1,24 @@
 //! What the answers of backends mean for [handshakes](landbridge_bpf_verdict::handshake) and for limits of connections.
 
-use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use aya_ebpf::{
+    bindings::{__sk_buff, xdp_md},
+    programs::{TcContext, XdpContext},
+};
 use landbridge_bpf_maps::{BackendKey, Handshake, MAX_TRIES, Proxy, Reason, ServiceFlow, ServiceFlowKey};
 use landbridge_bpf_verdict::{
-    ConntrackStatus, Flow, ServiceFlows,
-    handshake::{Event, is_control_packet, is_whole_syn, syn_sequence},
+    ConntrackStatus, Flow, Packet, ServiceFlows,
+    handshake::{Event, has_data, is_control_packet, is_whole_syn, syn_sequence},
     packet::{protocol, tcp},
 };
 
-use crate::packet::frame::Frame;
+use crate::packet::frame::{Frame, XdpFrame};
 use crate::state::backends::allowance;
 use crate::state::handshakes::{apply, handshake, remove_handshake, state_of, tried};
 use crate::state::tables::{Maps, to_result};
 
 /// See [`syn_sequence`].
 #[inline(always)]
-pub fn sequence(skb: *mut __sk_buff, flow: &Flow) -> Option<u32> {
+fn sequence(skb: *mut __sk_buff, flow: &Flow) -> Option<u32> {
     u32::try_from(syn_sequence_global(skb, flow)).ok()
 }
 
@@ -26,6 +29,72 @@ pub extern "C" fn syn_sequence_global(skb: *mut __sk_buff, flow: *const Flow) ->
     // SAFETY: null or valid, see `tables`.
     let flow = unsafe { flow.as_ref() };
     flow.and_then(|flow| syn_sequence(&Frame(&TcContext::new(skb)), flow)).map_or(u64::MAX, u64::from)
+}
+
+/// What a handshake needs of its SYN: the sequence number, and above it whether there is data. One number, so that global
+/// functions can take it in place of a context of tc or of XDP.
+#[derive(Clone, Copy)]
+pub struct Syn(pub u64);
+
+impl Syn {
+    /// For other packets.
+    const NONE: Self = Self(u64::MAX);
+
+    #[inline(always)]
+    fn read(packet: &impl Packet, flow: *const Flow) -> Self {
+        // SAFETY: null or valid, see `tables`.
+        let Some(flow) = unsafe { flow.as_ref() }.filter(|flow| is_whole_syn(flow)) else {
+            return Self::NONE;
+        };
+        let with_data = |sequence| Self(u64::from(sequence) | u64::from(has_data(packet, flow)) << 32);
+        syn_sequence(packet, flow).map_or(Self::NONE, with_data)
+    }
+
+    #[inline(always)]
+    pub fn sequence(self) -> Option<u32> {
+        (self.0 != Self::NONE.0).then_some(self.0 as u32)
+    }
+
+    #[inline(always)]
+    pub const fn has_data(self) -> bool {
+        self.0 >> 32 != 0
+    }
+
+    #[inline(always)]
+    pub fn handshake(self, flow: &Flow) -> Option<&'static mut Handshake> {
+        handshake(&flow.source, self.sequence()?)
+    }
+}
+
+/// A context of tc or of XDP.
+pub trait ReadSyn {
+    fn syn(&self, flow: &Flow) -> Syn;
+}
+
+impl ReadSyn for TcContext {
+    #[inline(always)]
+    fn syn(&self, flow: &Flow) -> Syn {
+        Syn(syn_global(self.skb.skb, flow))
+    }
+}
+
+impl ReadSyn for XdpContext {
+    #[inline(always)]
+    fn syn(&self, flow: &Flow) -> Syn {
+        Syn(xdp_syn_global(self.ctx, flow))
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn syn_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    Syn::read(&Frame(&TcContext::new(skb)), flow).0
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn xdp_syn_global(ctx: *mut xdp_md, flow: *const Flow) -> u64 {
+    Syn::read(&XdpFrame(&XdpContext::new(ctx)), flow).0
 }
 
 /// Looks at a packet after the check at an endpoint. `checked` is the result of that: a drop reason, or a [`ConntrackStatus`] in
@@ -90,7 +159,7 @@ pub extern "C" fn after_check_global(
 
 /// Returns the handshake of a packet that is a SYN.
 #[inline(always)]
-pub fn handshake_of_syn(skb: *mut __sk_buff, flow: &Flow) -> Option<&'static mut Handshake> {
+fn handshake_of_syn(skb: *mut __sk_buff, flow: &Flow) -> Option<&'static mut Handshake> {
     if is_whole_syn(flow) { handshake(&flow.source, sequence(skb, flow)?) } else { None }
 }
 

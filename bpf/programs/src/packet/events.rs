@@ -7,22 +7,23 @@
 use aya_ebpf::{
     bindings::{
         __sk_buff, BPF_RB_AVAIL_DATA, BPF_RB_FORCE_WAKEUP, BPF_RB_NO_WAKEUP, BPF_RB_RING_SIZE, bpf_sock_addr,
+        xdp_md,
     },
     btf_maps::{Array, PerCpuArray},
-    helpers::{bpf_get_current_cgroup_id, bpf_get_netns_cookie, bpf_ktime_get_ns},
+    helpers::{bpf_get_current_cgroup_id, bpf_get_netns_cookie, bpf_ktime_get_ns, bpf_xdp_get_buff_len},
     macros::{btf_map, map},
     maps::{RingBuf, ring_buf::RingBufEntry},
     programs::TcContext,
 };
 use landbridge_bpf_maps::{
     Address, Direction, Event, EventBudget, EventControl, EventKind, Reason, ServiceFlow, SocketEvent,
-    SocketPoint, SocketTranslation, TracePoint,
+    SocketPoint, SocketTranslation, TracePoint, identity,
 };
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, budget, packet::tcp};
 
 use crate::packet::frame::read_packet_global;
 use crate::packet::tunnel::tunnel_identity;
-use crate::state::tables::identity_of;
+use crate::state::tables::{identity_of, ipcache_entry};
 
 #[map]
 static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);
@@ -104,14 +105,29 @@ pub extern "C" fn emit_packet_event(
     identities: u64,
     about: u64,
 ) -> u64 {
+    // SAFETY: the kernel passes a valid context.
+    write_packet_event(|| unsafe { ((*skb).len, (*skb).ifindex) }, flow, identities, about)
+}
+
+/// The same in XDP.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn emit_xdp_event(ctx: *mut xdp_md, flow: *const Flow, identities: u64, about: u64) -> u64 {
+    // SAFETY: the kernel passes a valid context.
+    let place = || unsafe { (bpf_xdp_get_buff_len(ctx) as u32, (*ctx).ingress_ifindex) };
+    write_packet_event(place, flow, identities, about)
+}
+
+/// `place` returns the length of the frame and its interface.
+#[inline(always)]
+fn write_packet_event(place: impl Fn() -> (u32, u32), flow: *const Flow, identities: u64, about: u64) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
     let [kind, sub_type, direction, flags, ..] = about.to_le_bytes();
     // SAFETY: the helper only reads the clock.
     let time = unsafe { bpf_ktime_get_ns() };
     let Some(mut record) = reserve::<Event>(kind, time) else { return 0 };
-    // SAFETY: the kernel passes a valid context.
-    let (len, interface) = unsafe { ((*skb).len, (*skb).ifindex) };
+    let (len, interface) = place();
     let ends = flow.tcp_flags & (tcp::FIN | tcp::RST) != 0;
     let is_icmp = flow.policy_port != flow.destination_port;
     record.write(Event {
@@ -338,8 +354,8 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, about: u64) -> u64 {
     *flow = Flow::default();
     read_packet_global(skb, flow);
     let source = match tunnel_identity(&TcContext::new(skb)) {
-        Ok(identity) => identity,
-        Err(_) => identity_of(&flow.source),
+        Ok(claimed) if claimed != identity::DSR => claimed,
+        _ => identity_of(&flow.source),
     };
     emit_packet_event(skb, flow, pack_identities(source, identity_of(&flow.destination)), about)
 }
@@ -348,4 +364,28 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, about: u64) -> u64 {
 #[inline(always)]
 pub fn report_drop(ctx: &TcContext, reason: Reason, direction: Direction) {
     emit_drop_event(ctx.skb.skb, describe(EventKind::Drop, reason.0, direction, 0));
+}
+
+/// Like [`trace`], for a packet that XDP sends.
+#[inline(always)]
+pub fn trace_xdp(
+    ctx: *mut xdp_md,
+    flow: &Flow,
+    point: TracePoint,
+    (source, destination): (u32, u32),
+    status: ConntrackStatus,
+) {
+    if status.contains(ConntrackStatus::UPDATED) && is_wanted(EventKind::Trace) {
+        let about = describe(EventKind::Trace, point as u8, Direction::Egress, flags_of(status));
+        emit_xdp_event(ctx, flow, pack_identities(source, destination), about);
+    }
+}
+
+/// Like [`report_drop`], for a packet from outside that XDP drops.
+#[inline(always)]
+pub fn report_xdp_drop(ctx: *mut xdp_md, flow: &Flow, reason: Reason) {
+    if is_wanted(EventKind::Drop) {
+        let identities = pack_identities(identity::WORLD, ipcache_entry(&flow.destination).identity);
+        emit_xdp_event(ctx, flow, identities, describe(EventKind::Drop, reason.0, Direction::Ingress, 0));
+    }
 }

@@ -1,11 +1,13 @@
 //! Access to packets: parsing, link-layer addresses and TTL, delivery to pods.
 
-use core::mem::offset_of;
+use core::mem::{MaybeUninit, offset_of};
 
 use aya_ebpf::{
-    bindings::{__sk_buff, TC_ACT_SHOT, TC_ACT_UNSPEC},
-    helpers::{bpf_csum_update, bpf_ktime_get_coarse_ns, bpf_redirect, bpf_redirect_peer},
-    programs::TcContext,
+    bindings::{__sk_buff, TC_ACT_SHOT, TC_ACT_UNSPEC, xdp_md},
+    helpers::{
+        bpf_csum_update, bpf_ktime_get_coarse_ns, bpf_redirect, bpf_redirect_peer, bpf_xdp_load_bytes,
+    },
+    programs::{TcContext, XdpContext},
 };
 #[cfg(feature = "trial")]
 use landbridge_bpf_maps::InjectedFault;
@@ -15,6 +17,7 @@ use landbridge_bpf_verdict::{
     conntrack::coarse_time,
     packet::{HOP_LIMIT_OFFSET, TTL_OFFSET, decrement_ttl},
     parse,
+    xdp::PacketMut,
 };
 
 use crate::packet::events;
@@ -97,9 +100,12 @@ impl Linear {
     pub fn of(ctx: &TcContext) -> Self {
         Self { begin: ctx.data(), end: ctx.data_end() }
     }
-}
 
-impl Linear {
+    #[inline(always)]
+    pub fn of_xdp(ctx: &XdpContext) -> Self {
+        Self { begin: ctx.data(), end: ctx.data_end() }
+    }
+
     /// Changes a word. Returns false if the linear part ends before.
     ///
     /// A program with such a write gets a private copy of each shared packet.
@@ -137,6 +143,51 @@ impl Packet for Linear {
     }
 }
 
+impl PacketMut for Linear {
+    #[inline(always)]
+    fn set_words<const N: usize>(&mut self, offset: usize, words: [u32; N]) -> Option<()> {
+        let begin = self.begin + offset;
+        if begin + 4 * N > self.end {
+            return None;
+        }
+        let mut place = begin as *mut u32;
+        for word in words {
+            // SAFETY: as for `words`, and the program has its own copy.
+            unsafe {
+                place.write_volatile(word);
+                place = place.add(1);
+            }
+        }
+        Some(())
+    }
+}
+
+/// A frame in XDP, for reads at offsets that are no constants.
+pub struct XdpFrame<'a>(pub &'a XdpContext);
+
+impl Packet for XdpFrame<'_> {
+    #[inline(always)]
+    fn words<const N: usize>(&self, offset: usize) -> Option<[u32; N]> {
+        let mut words = MaybeUninit::<[u32; N]>::uninit();
+        // SAFETY: the helper writes all bytes if it succeeds.
+        unsafe {
+            let failed =
+                bpf_xdp_load_bytes(self.0.ctx, offset as u32, words.as_mut_ptr().cast(), 4 * N as u32);
+            (failed == 0).then(|| words.assume_init())
+        }
+    }
+
+    #[inline(always)]
+    fn first_words<const N: usize>(&self, offset: usize) -> Option<[u32; N]> {
+        Linear::of_xdp(self.0).words(offset)
+    }
+
+    #[inline(always)]
+    fn zero(&self) -> u32 {
+        opaque_zero()
+    }
+}
+
 impl Packet for Frame<'_> {
     #[inline(always)]
     fn words<const N: usize>(&self, offset: usize) -> Option<[u32; N]> {
@@ -161,19 +212,31 @@ impl Packet for Frame<'_> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn read_packet_global(skb: *mut __sk_buff, flow: *mut Flow) -> u64 {
+    read_frame(&Frame(&TcContext::new(skb)), flow)
+}
+
+/// The same in XDP.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn read_xdp_packet(ctx: *mut xdp_md, flow: *mut Flow) -> u64 {
+    read_frame(&XdpFrame(&XdpContext::new(ctx)), flow)
+}
+
+#[inline(always)]
+fn read_frame(frame: &impl Packet, flow: *mut Flow) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
     let Some(flow) = (unsafe { flow.as_mut() }) else { return u64::from(Reason::INVALID_PACKET.0) };
     // SAFETY: the helper only reads a clock. It lags by a few milliseconds, but it is cheap, and both
     // endpoints need the time.
     flow.time = coarse_time(unsafe { bpf_ktime_get_coarse_ns() });
-    match parse(&Frame(&TcContext::new(skb)), flow) {
+    match parse(frame, flow) {
         Ok(Scope::Network) => 0,
         Ok(Scope::Link) => LINK_LOCAL,
         Err(reason) => u64::from(reason.0),
     }
 }
 
-const LINK_LOCAL: u64 = 256;
+pub const LINK_LOCAL: u64 = 256;
 
 /// Parses a packet, see [`parse`], and sets its arrival time.
 #[inline(always)]

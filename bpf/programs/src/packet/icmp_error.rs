@@ -13,7 +13,6 @@ use crate::packet::events;
 use crate::packet::frame::set_host_packet;
 use crate::packet::tunnel::{node_underlay, tunnel_mtu};
 use crate::state::metrics::count;
-use crate::state::tables::has_tunnel;
 
 /// Updates the kernel's checksum over the whole packet after a write.
 pub const BPF_F_RECOMPUTE_CSUM: u64 = 1;
@@ -37,9 +36,6 @@ pub fn is_too_big(ctx: &TcContext, flow: &Flow, mtu: u32) -> bool {
 /// [`Reason::NO_TUNNEL_ENDPOINT`] if the node is unknown.
 #[inline(always)]
 pub fn tunnel_mtu_error(ctx: &TcContext, flow: &Flow, node: NodeNumber) -> Result<Option<IcmpError>, Reason> {
-    if !has_tunnel(node) {
-        return Ok(None);
-    }
     node_underlay(node)?;
     let mtu = tunnel_mtu(node, flow);
     Ok((mtu != 0 && is_too_big(ctx, flow, mtu)).then_some(IcmpError::PacketTooBig(mtu as u16)))

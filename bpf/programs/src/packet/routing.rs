@@ -8,7 +8,7 @@
 use core::mem::zeroed;
 
 use aya_ebpf::{
-    bindings::{__sk_buff, bpf_fib_lookup as FibLookup},
+    bindings::{__sk_buff, bpf_fib_lookup as FibLookup, xdp_md},
     helpers::bpf_fib_lookup,
     programs::TcContext,
 };
@@ -67,22 +67,56 @@ fn routed_uplink(ctx: &TcContext, flow: &Flow) -> u32 {
 pub extern "C" fn route_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    // SAFETY: the kernel passes a valid context.
+    let mut route =
+        route_query(unsafe { (*skb).ifindex }, &flow.source, &flow.destination, flow.version == 4);
+    // SAFETY: the helper gets the size of the struct, and accesses nothing behind it.
+    let outcome = unsafe { bpf_fib_lookup(skb.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
+    let has_route = outcome == 0 || outcome == BPF_FIB_LKUP_RET_NO_NEIGH;
+    let forwarded = u64::from(has_route || outcome == BPF_FIB_LKUP_RET_FRAG_NEEDED) << 32;
+    forwarded | if has_route && is_uplink(route.ifindex) { u64::from(route.ifindex) } else { 0 }
+}
+
+/// Finds the next hop for an IP packet of `len` bytes, and writes the first 12 bytes of its frame to `macs`. Returns 0 unless
+/// the packet can leave through the interface where it has arrived.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn route_back(
+    ctx: *mut xdp_md,
+    source: *const Address,
+    destination: *const Address,
+    len: u32,
+    macs: *mut [u32; 3],
+) -> u64 {
+    // SAFETY: null or valid (see `tables`), and the caller lends the result. The kernel passes a valid context.
+    let (Some(source), Some(destination), Some(macs), interface) =
+        (unsafe { (source.as_ref(), destination.as_ref(), macs.as_mut(), (*ctx).ingress_ifindex) })
+    else {
+        return 0;
+    };
+    let mut route = route_query(interface, source, destination, destination.is_ipv4());
+    route.__bindgen_anon_1.tot_len = len as u16;
+    // SAFETY: as in `route_global`.
+    let outcome = unsafe { bpf_fib_lookup(ctx.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
+    let ([a, b, c, d, e, f], [g, h, i, j, k, l]) = (route.dmac, route.smac);
+    *macs = [[a, b, c, d], [e, f, g, h], [i, j, k, l]].map(u32::from_ne_bytes);
+    u64::from(outcome == 0 && route.ifindex == interface)
+}
+
+/// The question for the route of a packet that has arrived at an interface.
+#[inline(always)]
+fn route_query(interface: u32, source: &Address, destination: &Address, is_ipv4: bool) -> FibLookup {
     // SAFETY: the struct consists of numbers.
     let mut route: FibLookup = unsafe { zeroed() };
-    // SAFETY: the kernel passes a valid context.
-    route.ifindex = unsafe { (*skb).ifindex };
-    let (mut source, mut destination) = (flow.source.words(), flow.destination.words());
+    route.ifindex = interface;
+    let (mut source, mut destination) = (source.words(), destination.words());
     route.family = AF_INET6;
-    if flow.version == 4 {
+    if is_ipv4 {
         route.family = AF_INET;
         (source[0], destination[0]) = (source[3], destination[3]);
     }
     // An IPv4 address is the first word.
     route.__bindgen_anon_3.ipv6_src = source;
     route.__bindgen_anon_4.ipv6_dst = destination;
-    // SAFETY: the helper gets the size of the struct, and accesses nothing behind it.
-    let outcome = unsafe { bpf_fib_lookup(skb.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
-    let has_route = outcome == 0 || outcome == BPF_FIB_LKUP_RET_NO_NEIGH;
-    let forwarded = u64::from(has_route || outcome == BPF_FIB_LKUP_RET_FRAG_NEEDED) << 32;
-    forwarded | if has_route && is_uplink(route.ifindex) { u64::from(route.ifindex) } else { 0 }
+    route
 }

@@ -8,7 +8,7 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use landbridge_bpf_maps::{Address, NodeNumber, Reason};
-use landbridge_bpf_verdict::{Flow, Ipcache, icmp_error};
+use landbridge_bpf_verdict::{Flow, Ipcache, icmp_error, xdp::TUNNEL_TTL};
 
 use crate::config::overlay_mtu;
 use crate::state::tables::Maps;
@@ -27,8 +27,6 @@ const BPF_F_DONT_FRAGMENT: u64 = 4;
 /// newer ones accept both sizes.
 const KEY_SIZE: u32 = offset_of!(bpf_tunnel_key, __bindgen_anon_3) as u32;
 const _: () = assert!(KEY_SIZE == 28);
-/// Time to live of the outer packet.
-const TUNNEL_TTL: u8 = 64;
 
 /// Returns the underlay address of a node.
 ///

@@ -8,12 +8,14 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::{
     Algorithm, Direction, Endpoint, LruMap, Reason, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey,
+    TriedBackend,
 };
 use landbridge_bpf_verdict::{
     Candidates, Connections, ConntrackStatus, Flow, Fragment, Fragments, ServiceFlows,
     conntrack::{is_syn, to_nanoseconds},
+    dsr::is_outsider,
     handshake::is_whole_syn,
-    packet::protocol,
+    packet::{protocol, tcp},
     selection::{Request, Services},
     service_nat::{
         self, Candidate, Direct, connection_key, direct_reply_key, entry_of, hairpin_address,
@@ -23,18 +25,19 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::is_beside_kube_proxy;
-use crate::packet::answers::check_external_reply;
+use crate::packet::answers::{ReadSyn, check_external_reply, give_back_global};
 use crate::packet::events::trace_translation;
+use crate::packet::policy::to_status;
 use crate::packet::rewrite::{End, rewrite, rewrite_sender};
 use crate::services::sockets::{called_service, translation_of_sender};
 use crate::services::tries::{self, EXISTING, NEW, count_failure};
 use crate::services::{
     Maps as ServiceMaps, advance_turn, find_service, has_backend_of, is_allowed_source, is_service,
 };
-use crate::state::connections::track_reply;
+use crate::state::connections::{track_reply, track_request_global};
 use crate::state::owners::Slot;
 use crate::state::service_flows::forget_service_flow_global;
-use crate::state::tables::{Maps, to_result};
+use crate::state::tables::{Maps, sender_entry, to_result};
 
 /// The client of a service: a pod of this node, by its [tag](Endpoint::tag), or an external one with tag 0.
 #[derive(Clone, Copy)]
@@ -90,7 +93,7 @@ pub fn has_lost_backend(ctx: &TcContext, flow: &mut Flow, sender: &Endpoint) -> 
     }
 }
 
-/// Returns the receiver of a packet in `receiver`: the backend of a service, the sending pod itself, or the destination with
+/// Returns the receiver of a pod's packet in `receiver`: the backend of a service, the sending pod itself, or the destination with
 /// an alias. False for other packets, and for an ICMP error about an unknown connection.
 ///
 /// # Errors
@@ -99,15 +102,52 @@ pub fn has_lost_backend(ctx: &TcContext, flow: &mut Flow, sender: &Endpoint) -> 
 pub fn find_backend(
     ctx: &TcContext,
     flow: &mut Flow,
+    sender: &Endpoint,
+    receiver: &mut ServiceFlow,
+) -> Result<bool, Reason> {
+    let (skb, client) = (ctx.skb.skb, Client::pod(sender));
+    let existing =
+        |flow: &mut Flow, receiver: &mut ServiceFlow| find_backend_global(skb, flow, client.0, receiver);
+    let assign =
+        |flow: &Flow, receiver: &mut ServiceFlow| assign_backend_global(skb, flow, client.0, receiver);
+    find_receiver(ctx, flow, client, receiver, (existing, assign))
+}
+
+/// The same for an external client, in tc and in XDP.
+///
+/// # Errors
+/// The drop reason.
+#[inline(always)]
+pub fn find_external_backend(
+    ctx: &impl ReadSyn,
+    flow: &mut Flow,
+    receiver: &mut ServiceFlow,
+) -> Result<bool, Reason> {
+    let existing = |flow: &mut Flow, receiver: &mut ServiceFlow| find_external_global(flow, receiver);
+    let assign = |flow: &Flow, receiver: &mut ServiceFlow| {
+        let number = assign_external_global(flow, receiver);
+        check_dsr_global(flow, receiver, number)
+    };
+    find_receiver(ctx, flow, Client::EXTERNAL, receiver, (existing, assign))
+}
+
+#[inline(always)]
+fn find_receiver(
+    ctx: &impl ReadSyn,
+    flow: &mut Flow,
     client: Client,
     receiver: &mut ServiceFlow,
+    (existing, assign): (
+        impl Fn(&mut Flow, &mut ServiceFlow) -> u64,
+        impl Fn(&Flow, &mut ServiceFlow) -> u64,
+    ),
 ) -> Result<bool, Reason> {
     // 0 stands for a packet to no service.
     let (mut number, mut is_redirected) = (0, tries::is_redirected(ctx, flow));
     if !is_redirected {
-        number = find_backend_global(ctx.skb.skb, flow, client.0, receiver);
+        number = existing(flow, receiver);
         if number == NEW {
-            number = assign_backend_global(ctx.skb.skb, flow, client.0, receiver);
+            number = assign(flow, receiver);
             is_redirected = number == NEW && tries::begin(ctx, flow, client.scope(), receiver);
             if number == NEW && !is_redirected {
                 trace_translation(flow, receiver);
@@ -122,6 +162,34 @@ pub fn find_backend(
             trace_translation(flow, receiver);
         }
     }
+    store_if_new(number, flow, client, receiver)
+}
+
+/// Accepts the backend that another node has selected for an external client, and returns its entry in `receiver`. False for
+/// an ICMP error about an unknown connection.
+///
+/// # Errors
+/// The drop reason.
+#[inline(always)]
+pub fn accept_backend(
+    flow: &Flow,
+    backend: &TriedBackend,
+    receiver: &mut ServiceFlow,
+) -> Result<bool, Reason> {
+    match tries::redirect_global(flow, Client::EXTERNAL.tag().into(), backend, receiver) {
+        NEW if flow.is_error() => Ok(false),
+        number => store_if_new(number, flow, Client::EXTERNAL, receiver),
+    }
+}
+
+/// Stores the entries of a [`NEW`] connection. `number` may also be [`EXISTING`], 0 or a drop reason.
+#[inline(always)]
+fn store_if_new(
+    mut number: u64,
+    flow: &Flow,
+    client: Client,
+    receiver: &ServiceFlow,
+) -> Result<bool, Reason> {
     if number == NEW {
         let is_stored = own_service_flow_global(flow, client.0, receiver) != 0
             && store_service_flow_global(flow, client.0, receiver) != 0;
@@ -131,6 +199,20 @@ pub fn find_backend(
         EXISTING => Ok(true),
         reason => to_result(reason).map(|()| false),
     }
+}
+
+/// Tracks a packet of an external client, whose destination has become the backend with the identity `backend`. See
+/// [`service_nat::track_request`].
+///
+/// # Errors
+/// The drop reason.
+#[inline(always)]
+pub fn track_request(flow: &Flow, backend: u32, has_dsr: bool) -> Result<ConntrackStatus, Reason> {
+    let status = to_status(track_request_global(flow, backend, has_dsr.into()))?;
+    if !has_dsr && flow.tcp_flags & tcp::RST != 0 && status.contains(ConntrackStatus::UPDATED) {
+        give_back_global(flow, 0);
+    }
+    Ok(status)
 }
 
 /// Whether the service that an external client calls has backends for clients in the mesh.
@@ -280,16 +362,9 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
 
 /// Returns the service with a key, see [`find_service`], or else the one that the socket of a pod's packet has called.
 #[inline(always)]
-fn find_called(
-    skb: *mut __sk_buff,
-    flow: &Flow,
-    client: Client,
-    key: &mut ServiceKey,
-) -> Option<*mut ServiceEntry> {
+fn find_called(skb: Option<*mut __sk_buff>, flow: &Flow, key: &mut ServiceKey) -> Option<*mut ServiceEntry> {
     find_service(key).or_else(|| {
-        let has_socket = client.is_pod()
-            && flow.policy_protocol == protocol::UDP
-            && key_of_socket_global(skb, flow, key) != 0;
+        let has_socket = flow.policy_protocol == protocol::UDP && key_of_socket_global(skb?, flow, key) != 0;
         if has_socket { find_service(key) } else { None }
     })
 }
@@ -316,7 +391,23 @@ pub extern "C" fn find_backend_global(
     client: u32,
     receiver: *mut ServiceFlow,
 ) -> u64 {
-    let client = Client(client);
+    find_existing(Some(skb), flow, Client((client as u16).into()), receiver)
+}
+
+/// The same for an external client, which has no socket here.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn find_external_global(flow: *mut Flow, receiver: *mut ServiceFlow) -> u64 {
+    find_existing(None, flow, Client::EXTERNAL, receiver)
+}
+
+#[inline(always)]
+fn find_existing(
+    skb: Option<*mut __sk_buff>,
+    flow: *mut Flow,
+    client: Client,
+    receiver: *mut ServiceFlow,
+) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
     let (Some(flow), Some(found)) = (unsafe { flow.as_mut() }, unsafe { receiver.as_mut() }) else {
         return 0;
@@ -331,7 +422,7 @@ pub extern "C" fn find_backend_global(
     let flow_key = request_key(flow, client.tag());
     let flow_key = reloaded(&flow_key);
     let mut key = client.service_key(flow_key);
-    let Some(service) = find_called(skb, flow, client, &mut key) else {
+    let Some(service) = find_called(skb, flow, &mut key) else {
         if may_be_of_kube_proxy(flow, client)
             && !is_syn(flow)
             && let Some(known) = Maps.service_flow(flow_key)
@@ -351,7 +442,7 @@ pub extern "C" fn find_backend_global(
     let backends = ServiceBackends { service, key: &key, flow_key };
     if service_nat::existing_backend(&Maps, &backends, flow, flow_key, now, found) {
         EXISTING
-    } else if flow.is_error() {
+    } else if flow.is_error() && client.is_pod() {
         0
     } else {
         NEW
@@ -367,7 +458,18 @@ pub extern "C" fn assign_backend_global(
     client: u32,
     receiver: *mut ServiceFlow,
 ) -> u64 {
-    let client = Client(client);
+    assign(Some(skb), flow, Client((client as u16).into()), receiver)
+}
+
+/// The same for an external client.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn assign_external_global(flow: *const Flow, receiver: *mut ServiceFlow) -> u64 {
+    assign(None, flow, Client::EXTERNAL, receiver)
+}
+
+#[inline(always)]
+fn assign(skb: Option<*mut __sk_buff>, flow: *const Flow, client: Client, receiver: *mut ServiceFlow) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
     let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
         return 0;
@@ -375,7 +477,12 @@ pub extern "C" fn assign_backend_global(
     let flow_key = request_key(flow, client.tag());
     let flow_key = reloaded(&flow_key);
     let mut key = client.service_key(flow_key);
-    let Some(service) = find_called(skb, flow, client, &mut key) else { return 0 };
+    let Some(service) = find_called(skb, flow, &mut key) else { return 0 };
+    // A router hashes an ICMP error by its own addresses. So it reaches any node, and that has to select as the first one did.
+    // SAFETY: the kernel keeps the entry while the program runs.
+    if !client.is_pod() && flow.is_error() && unsafe { (*service).algorithm } < Algorithm::Maglev as u8 {
+        return 0;
+    }
     // SAFETY: the helper only reads the clock.
     let now = unsafe { bpf_ktime_get_ns() };
     let backends = ServiceBackends { service, key: &key, flow_key };
@@ -393,6 +500,25 @@ pub extern "C" fn assign_backend_global(
             }
             u64::from(reason.0)
         }
+    }
+}
+
+/// Takes direct server return from a client in the mesh, and lets an ICMP error start no connection. `number` is the result of
+/// [`assign_external_global`], and so is that of this function.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn check_dsr_global(flow: *const Flow, receiver: *mut ServiceFlow, number: u64) -> u64 {
+    // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
+    let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
+        return 0;
+    };
+    if found.has_dsr() && !is_outsider(sender_entry(&flow.origin)) {
+        found.position &= !ServiceFlow::DSR;
+    }
+    match flow.is_error() {
+        false => number,
+        true if number == NEW && found.has_dsr() => EXISTING,
+        true => 0,
     }
 }
 

@@ -9,7 +9,7 @@ use landbridge_bpf_maps::{
 use landbridge_bpf_verdict::{
     Flow, ServiceFlows,
     conntrack::to_nanoseconds,
-    handshake::{Event, MIN_TIMEOUT, Rank, State, has_data, is_whole_syn},
+    handshake::{Event, MIN_TIMEOUT, Rank, State, is_whole_syn},
     hash::Hash,
     packet::protocol,
     selection::{SUBSTITUTE_STEPS, Services, substitute},
@@ -18,8 +18,7 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::cluster_shift;
-use crate::packet::answers::{handshake_of_syn, sequence};
-use crate::packet::frame::Frame;
+use crate::packet::answers::{ReadSyn, Syn};
 use crate::services::sockets::{called_service, translation_of_sender};
 use crate::services::{Maps as ServiceMaps, find_service, service};
 use crate::state::backends::{allowance, count_result};
@@ -39,37 +38,39 @@ pub fn has_other_backend(ctx: &TcContext, flow: &Flow, sender: &Endpoint) -> boo
     let (skb, tag) = (ctx.skb.skb, sender.tag().into());
     if !is_whole_syn(flow) {
         is_redirected_global(flow, tag, 0) != 0
-    } else if let Some(state) = repeated(skb, flow) {
+    } else if let Some(state) = repeated(ctx, flow) {
         state.wants_other_backend() || state.is_redirected()
     } else {
         // An earlier connection may have had the same ports.
         is_redirected_global(flow, tag, 1);
-        prepare_for_socket_global(skb, flow) != 0 && begin_global(skb, flow) != 0
+        prepare_for_socket_global(skb, flow) != 0 && begin_global(ctx.syn(flow).0, flow) != 0
     }
 }
 
 /// Whether a packet is a SYN whose backend is not the one that the connection would have otherwise.
 #[inline(always)]
-pub fn is_redirected(ctx: &TcContext, flow: &Flow) -> bool {
-    repeated(ctx.skb.skb, flow).is_some_and(|state| state.wants_other_backend() || state.is_redirected())
+pub fn is_redirected(ctx: &impl ReadSyn, flow: &Flow) -> bool {
+    repeated(ctx, flow).is_some_and(|state| state.wants_other_backend() || state.is_redirected())
 }
 
 /// Begins the handshake of a SYN to a service, for which `backend` is selected. Returns whether it has to go elsewhere.
 #[inline(always)]
-pub fn begin(ctx: &TcContext, flow: &Flow, scope: u8, backend: &ServiceFlow) -> bool {
+pub fn begin(ctx: &impl ReadSyn, flow: &Flow, scope: u8, backend: &ServiceFlow) -> bool {
+    // No answer would come back from a backend with direct server return.
     is_whole_syn(flow)
+        && !backend.has_dsr()
         && prepare_for_packet_global(flow, scope.into(), backend) != 0
-        && begin_global(ctx.skb.skb, flow) != 0
+        && begin_global(ctx.syn(flow).0, flow) != 0
 }
 
 /// Writes the backend of a SYN that [`is_redirected`] to `receiver`. Returns [`EXISTING`], [`NEW`] or a drop reason.
 #[inline(always)]
-pub fn redirect(ctx: &TcContext, flow: &Flow, tag: u16, receiver: &mut ServiceFlow) -> u64 {
-    let Some(handshake) = handshake_of_syn(ctx.skb.skb, flow) else {
+pub fn redirect(ctx: &impl ReadSyn, flow: &Flow, tag: u16, receiver: &mut ServiceFlow) -> u64 {
+    let Some(handshake) = ctx.syn(flow).handshake(flow) else {
         return Reason::CONNECTION_NOT_TRACKED.0.into();
     };
     if state_of(handshake).wants_other_backend() && leave_backend_global(handshake) == 0 {
-        remove_handshake_global(ctx.skb.skb, flow);
+        remove_handshake_global(ctx.syn(flow).0, flow);
         return Reason::CONNECTION_LIMIT.0.into();
     }
     let number = state_of(handshake).present();
@@ -105,8 +106,8 @@ pub extern "C" fn count_failure(service: *const ServiceEntry) -> u64 {
 
 /// Returns the state of a handshake after its SYN has come again. `None` for a first SYN, and for other packets.
 #[inline(always)]
-fn repeated(skb: *mut __sk_buff, flow: &Flow) -> Option<State> {
-    Some(repeated_global(skb, flow)).filter(|state| *state != u64::MAX).map(State)
+fn repeated(ctx: &impl ReadSyn, flow: &Flow) -> Option<State> {
+    Some(repeated_global(ctx.syn(flow).0, flow)).filter(|state| *state != u64::MAX).map(State)
 }
 
 // Global functions, see `tables`.
@@ -114,10 +115,10 @@ fn repeated(skb: *mut __sk_buff, flow: &Flow) -> Option<State> {
 /// See [`repeated`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn repeated_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = (unsafe { flow.as_ref() }) else { return u64::MAX };
-    let Some(handshake) = handshake_of_syn(skb, flow) else { return u64::MAX };
+    let Some(handshake) = Syn(syn).handshake(flow) else { return u64::MAX };
     // Some scanners use one sequence number for all connections.
     let ports = (handshake.client_port, handshake.called_port);
     if ports != (flow.source_port, flow.destination_port) || handshake.called != flow.destination {
@@ -177,7 +178,7 @@ pub extern "C" fn prepare_for_packet_global(
 /// Completes and stores the new handshake. Returns 1 if its first backend is ejected or at its limit.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn begin_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
     let Some(new) = new_handshake() else { return 0 };
@@ -188,7 +189,7 @@ pub extern "C" fn begin_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     }
     new.service = service.service;
     new.state = State::new(service.all_backends().min(service.tries.into())).0;
-    if has_data_global(skb, flow) != 0 {
+    if Syn(syn).has_data() {
         new.state = State::new(1).0;
     }
     if take_allowance_global(&raw const new.client, service, &raw const new.tried[0]) == 0 {
@@ -198,24 +199,16 @@ pub extern "C" fn begin_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         (flow.destination, flow.destination_port, flow.source_port);
     (new.tried[1], new.tried[2]) = Default::default();
     new.sent_at = now();
-    let is_stored = sequence(skb, flow).is_some_and(|sequence| insert_handshake(&flow.source, sequence, new));
+    let is_stored = Syn(syn).sequence().is_some_and(|sequence| insert_handshake(&flow.source, sequence, new));
     u64::from(is_stored && State(new.state).is_skipped())
 }
 
-/// See [`has_data`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn has_data_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
-    unsafe { flow.as_ref() }.is_none_or(|flow| has_data(&Frame(&TcContext::new(skb)), flow)).into()
-}
-
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn remove_handshake_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+pub extern "C" fn remove_handshake_global(syn: u64, flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
-    if let Some(sequence) = sequence(skb, flow) {
+    if let Some(sequence) = Syn(syn).sequence() {
         remove_handshake(&flow.source, sequence);
     }
     0

@@ -284,8 +284,14 @@ impl Connections for Maps {
     }
 
     #[inline(always)]
-    fn update_connection(&self, key: &ConnectionKey, flags: u32, now: u64) -> Option<ConntrackStatus> {
-        match update_connection_global(locate_connection(key), u32::from(key.protocol), flags, now) {
+    fn update_connection_as(
+        &self,
+        key: &ConnectionKey,
+        protocol: u8,
+        flags: u32,
+        now: u64,
+    ) -> Option<ConntrackStatus> {
+        match update_connection_global(locate_connection(key), protocol.into(), flags, now) {
             UNKNOWN => None,
             seen => Some(ConntrackStatus(seen as u8)),
         }
@@ -424,6 +430,18 @@ pub extern "C" fn update_connection_global(found: u64, protocol: u32, flags: u32
     match connection_table::update(&slots, slot, found.fingerprint, lifetimes, flags, now) {
         Some(updated) => u64::from(u32::from(updated.status().0) | slots.flags(slot)),
         None => UNKNOWN,
+    }
+}
+
+/// See [`service_nat::track_request`]. Returns the drop reason, or the [`ConntrackStatus`] in the second byte.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn track_request_global(flow: *const Flow, backend: u32, has_dsr: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return Reason::INVALID_PACKET.0.into() };
+    match service_nat::track_request(&Maps, flow, backend, has_dsr != 0, to_nanoseconds(flow.time)) {
+        Ok(status) => u64::from(status.0) << 8,
+        Err(reason) => reason.0.into(),
     }
 }
 

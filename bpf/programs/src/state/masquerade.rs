@@ -103,7 +103,7 @@ impl MasqueradeClient {
 
     /// The node's address for this client and IP version.
     #[inline(always)]
-    fn address(self, version: u8) -> Address {
+    pub fn address(self, version: u8) -> Address {
         let is_to_pod = self.0 == Self::EXTERNAL_TO_POD.0;
         if is_to_pod { router_of(version) } else { masquerade_address(self.0 >> 16, version) }
     }

@@ -43,6 +43,7 @@ pub(super) enum Kind {
     LargeSegments,
     Fragments,
     Encryption,
+    DirectReturn,
 }
 
 impl Kind {
@@ -57,6 +58,7 @@ impl Kind {
             Self::LargeSegments => "full-size TCP packets",
             Self::Fragments => "fragmented UDP packets",
             Self::Encryption => "encryption",
+            Self::DirectReturn => "replies of direct server return",
         }
     }
 
@@ -74,6 +76,7 @@ impl Kind {
                 "if small packets pass, `clusterctl status` names the MTU of the path"
             }
             Self::Encryption => "`clusterctl explain M0314` says what WireGuard needs",
+            Self::DirectReturn => "`clusterctl explain M0316` says what the network needs",
         }
     }
 }
@@ -189,6 +192,16 @@ pub(super) fn encryption(status: &GetStatusResponse) -> Vec<(Check, Option<Strin
         }
     }
     checks
+}
+
+/// Checks that the network forwards the replies of direct server return, at the nodes that probe it.
+pub(super) fn direct_return(status: &GetStatusResponse) -> impl Iterator<Item = (Check, Option<String>)> {
+    status.nodes.iter().filter_map(|node| {
+        let error = (!node.edge.as_ref()?.has_return_path?)
+            .then(|| "packets with a foreign source do not arrive".to_owned());
+        let (from, to) = (format!("{}/{}", status.cluster, node.name), "other nodes".to_owned());
+        Some((Check { kind: Kind::DirectReturn, between_clusters: false, from, to, probe: None }, error))
+    })
 }
 
 #[cfg(test)]

@@ -25,9 +25,10 @@ pub(super) const MCS_CRDS: [&str; 2] = [
     include_str!("../../../../deploy/crds/multicluster.x-k8s.io_serviceexports.yaml"),
     include_str!("../../../../deploy/crds/multicluster.x-k8s.io_serviceimports.yaml"),
 ];
-const CRDS: [&str; 2] = [
+const CRDS: [&str; 3] = [
     include_str!("../../../../deploy/crds/landbridge.io_meshpeers.yaml"),
     include_str!("../../../../deploy/crds/landbridge.io_globalservicepolicies.yaml"),
+    include_str!("../../../../deploy/crds/landbridge.io_prefilters.yaml"),
 ];
 
 /// Returns all objects of the chart, in the order in which they are applied.

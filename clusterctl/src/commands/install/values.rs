@@ -50,6 +50,7 @@ pub(super) struct Values {
     #[serde(rename = "externalIPs")]
     external_ips: ExternalIps,
     load_balancer: LoadBalancer,
+    bandwidth_manager: Switch,
     #[serde(rename = "socketLB")]
     socket_lb: SocketLb,
     node_port: NodePort,
@@ -299,6 +300,26 @@ struct ExternalIps {
 struct LoadBalancer {
     pool: Vec<String>,
     is_default: bool,
+    acceleration: Acceleration,
+    mode: ForwardingMode,
+    #[schemars(inner(pattern(r"^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$")))]
+    dsr_clusters: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+enum Acceleration {
+    Disabled,
+    Native,
+    BestEffort,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum ForwardingMode {
+    Snat,
+    Dsr,
+    Hybrid,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -469,6 +490,9 @@ impl Values {
         }
         for range in &self.load_balancer.pool {
             range.parse::<AddressRange>().context("loadBalancer.pool")?;
+        }
+        for name in &self.load_balancer.dsr_clusters {
+            ClusterName::new(name).context("loadBalancer.dsrClusters")?;
         }
         self.node_port.range.parse::<NodePortRange>().map_err(|error| anyhow!("nodePort.range: {error}"))?;
         let replicas = self.apiserver.replicas;

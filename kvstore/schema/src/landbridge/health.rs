@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{LandbridgeRecord, is_default, key};
 use crate::{
-    Area, ClusterName, DrainedPart, EncryptionMode, IpPrefix, LandbridgeKey, NamespacedName, ObjectName,
-    TunnelProtocol,
+    Area, ClusterName, DrainedPart, EncryptionMode, ForwardingMode, IpPrefix, LandbridgeKey, NamespacedName,
+    ObjectName, TunnelProtocol,
 };
 
 /// State of a node, measured by its agent.
@@ -71,6 +71,8 @@ pub struct NodeReport {
     pub proxy: ProxyState,
     #[serde(skip_serializing_if = "is_default")]
     pub encryption: EncryptionReport,
+    #[serde(skip_serializing_if = "is_default")]
+    pub edge: EdgeReport,
     /// In audit mode, traffic that policies would deny is reported but not dropped.
     pub policy_audit_mode: bool,
     /// The same for host policies alone.
@@ -88,6 +90,33 @@ pub struct NodeReport {
     /// Serial number of the CA that the agent uses: it trusts the CA, which has signed the certificate.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub used_ca: String,
+}
+
+/// How a node handles traffic with the outside.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct EdgeReport {
+    /// By name. Empty if the node should have neither XDP nor pacing.
+    pub uplinks: BTreeMap<String, UplinkReport>,
+    /// Whether an uplink without XDP is a problem.
+    pub needs_xdp: bool,
+    /// Packets that XDP has forwarded.
+    pub accelerated: u64,
+    /// For services without an annotation.
+    pub forwarding_mode: ForwardingMode,
+    /// Whether the network forwards packets of the node with a foreign source, as direct server return needs it. `None` if
+    /// that is not tested.
+    pub has_return_path: Option<bool>,
+    /// Number of CIDRs that the node drops.
+    pub prefilter_cidrs: u32,
+}
+
+/// For each feature: `None` if it is off, otherwise whether the interface has it, or why not.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UplinkReport {
+    pub xdp: Option<Result<(), String>>,
+    pub pacing: Option<Result<(), String>>,
 }
 
 /// The state of WireGuard on a node.

@@ -10,6 +10,7 @@ mod layer7;
 mod load_balancing;
 mod pod;
 mod policy;
+mod prefilter;
 mod service;
 mod service_cidrs;
 
@@ -20,12 +21,13 @@ pub use external_access::{ExternalAccess, NodePortRange, TrafficPolicy};
 pub use failover::{Failover, PassiveHealth, stopped_fault_key};
 pub use kafka_api::KafkaApi;
 pub use layer7::{HeaderMatch, HttpRule, KafkaRole, KafkaRule, Layer7Rules, Mismatch};
-pub use load_balancing::{BalanceAlgorithm, LoadBalancing};
+pub use load_balancing::{BalanceAlgorithm, ForwardingMode, LoadBalancing};
 pub use pod::{HostPort, LocalPod, RateLimits};
 pub use policy::{
     DnsRule, Entity, IcmpType, LabelExpression, LabelKey, LabelOperator, PeerReference, Policy, PolicyPeer,
     PolicyPort, PolicyRule, PortName, Selector, ServiceName,
 };
+pub use prefilter::PrefilterRecord;
 pub use service::{
     Affinity, LocalBackend, LocalBackendPort, LocalPort, LocalService, TopologyHints, count_backends,
 };

@@ -146,6 +146,7 @@ impl Mesh {
         let step = self.route_step(&way, route);
         let is_reachable = step.obstacle.is_none();
         way.steps.push(step);
+        way.steps.extend(self.prefilter_step(address));
         way.arrival = match route {
             Ok(Route::SameNode) => Some(Arrival::SameNode),
             Ok(Route::Direct) => Some(Arrival::Underlay),
@@ -164,6 +165,14 @@ impl Mesh {
         };
         way.arrival = way.arrival.filter(|_| is_reachable);
         way
+    }
+
+    fn prefilter_step(&self, address: IpAddr) -> Option<Step> {
+        let prefilter = self.prefilter();
+        let (name, cidr) = prefilter.find(address)?;
+        let text = format!("Prefilter {name} has {cidr}, so the nodes drop all packets from {address}");
+        let advice = format!("remove {cidr} from Prefilter {name} in cluster {}", self.local.cluster);
+        Some(Step::failed(StepKind::Prefilter, Some(Reason::PREFILTERED), text, advice))
     }
 
     /// The address that a sender uses for a destination.

@@ -92,7 +92,7 @@ impl<M> Connections for ForNewConnection<'_, M> {
         None
     }
 
-    fn update_connection(&self, _: &ConnectionKey, _: u32, _: u64) -> Option<ConntrackStatus> {
+    fn update_connection_as(&self, _: &ConnectionKey, _: u8, _: u32, _: u64) -> Option<ConntrackStatus> {
         None
     }
 

@@ -49,12 +49,7 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
     ("enable-ipsec", &["true"], Differs, "WireGuard replaces IPsec"),
     ("encrypt-node", &["true"], Missing, "only the traffic of pods is encrypted"),
     ("enable-bpf-masquerade", &["false"], Differs, "eBPF masquerades, instead of iptables"),
-    (
-        "enable-bandwidth-manager",
-        &["true"],
-        Differs,
-        "the annotations work, with a rate limit instead of pacing",
-    ),
+    ("enable-bandwidth-manager", &["true"], Works, "new pods are paced"),
     (
         "bpf-lb-algorithm",
         &["maglev"],
@@ -64,10 +59,10 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
     (
         "bpf-lb-mode",
         &["dsr", "hybrid"],
-        Missing,
-        "there is no direct server return. externalTrafficPolicy: Local keeps the client's address",
+        Differs,
+        "direct server return works, but not with Cilium's nodes. Set loadBalancer.mode when all nodes have moved",
     ),
-    ("bpf-lb-acceleration", &["native", "best-effort"], Differs, "node ports are served without XDP"),
+    ("bpf-lb-acceleration", &["native", "best-effort"], Works, "XDP forwards clients of node ports"),
     ("datapath-mode", &["netkit", "netkit-l2"], Differs, "pods have veth interfaces"),
     ("kube-proxy-replacement", &["false"], Differs, "Landbridge serves all services, also beside kube-proxy"),
     (
@@ -140,7 +135,7 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
 ];
 
 /// Settings, and the values of our chart that take them as they are.
-const VALUES: [(&str, &str); 21] = [
+const VALUES: [(&str, &str); 23] = [
     ("cluster-name", "cluster.name"),
     ("cluster-id", "cluster.id"),
     ("max-connected-clusters", "clustermesh.maxConnectedClusters"),
@@ -154,6 +149,8 @@ const VALUES: [(&str, &str); 21] = [
     ("enable-ipv4-masquerade", "enableIPv4Masquerade"),
     ("policy-audit-mode", "policyAuditMode"),
     ("bpf-lb-sock-hostns-only", "socketLB.hostNamespaceOnly"),
+    ("bpf-lb-acceleration", "loadBalancer.acceleration"),
+    ("enable-bandwidth-manager", "bandwidthManager.enabled"),
     ("enable-hubble", "hubble.enabled"),
     ("enable-wireguard", "encryption.enabled"),
     ("enable-ipsec", "encryption.enabled"),
@@ -165,8 +162,9 @@ const VALUES: [(&str, &str); 21] = [
 ];
 
 /// The annotations of Cilium that Landbridge reads.
-const READ_ANNOTATIONS: [&str; 11] = [
+const READ_ANNOTATIONS: [&str; 12] = [
     "service.cilium.io/global",
+    "service.cilium.io/forwarding-mode",
     "service.cilium.io/shared",
     "service.cilium.io/affinity",
     "service.cilium.io/lb-algorithm",
@@ -418,7 +416,7 @@ mod tests {
         let Assessment { findings, values } = cluster.assess();
         let expected = [
             (Differs, "enable-wireguard=true"),
-            (Missing, "bpf-lb-mode=dsr"),
+            (Differs, "bpf-lb-mode=dsr"),
             (Differs, "ipv4-native-routing-cidr=10.0.0.0/8"),
             (Works, "1 of 2 policies"),
             (Missing, "CiliumNetworkPolicy shop/x: spec.ingress[0].toPorts[0].listener"),

@@ -1,6 +1,7 @@
 //! Load balancing of a service.
 
 use std::collections::BTreeMap;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,9 @@ pub struct LoadBalancing {
     /// For global services only.
     #[serde(default, skip_serializing_if = "is_default")]
     pub failover: Failover,
+    /// `service.cilium.io/forwarding-mode`. `None` for that of the node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub forwarding_mode: Option<ForwardingMode>,
 }
 
 impl LoadBalancing {
@@ -45,4 +49,38 @@ pub enum BalanceAlgorithm {
     RoundRobin,
     /// Consistent hashing of the client's address and port: every node selects the same backend.
     Maglev,
+}
+
+/// How a node forwards a client outside of the mesh to a backend on another node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ForwardingMode {
+    /// The backend sees the node as its client, and replies through it.
+    #[default]
+    Snat,
+    /// Direct server return: the backend sees the client, and its own node sends the replies there.
+    Dsr,
+    /// Direct server return for TCP only.
+    Hybrid,
+}
+
+impl ForwardingMode {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Snat => "snat",
+            Self::Dsr => "dsr",
+            Self::Hybrid => "hybrid",
+        }
+    }
+}
+
+impl FromStr for ForwardingMode {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let found = [Self::Snat, Self::Dsr, Self::Hybrid]
+            .into_iter()
+            .find(|mode| mode.name().eq_ignore_ascii_case(text));
+        found.ok_or_else(|| format!("invalid forwarding mode {text:?}, use snat, dsr or hybrid"))
+    }
 }

@@ -1,0 +1,105 @@
+//! Decides which CIDRs of the prefilters a node drops: all except those that would cut it off.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use landbridge_bpf_maps::{PREFILTER_LEN, PrefilterKey};
+use landbridge_kvstore_schema::{IpPrefix, ObjectName};
+
+use crate::NodeRef;
+use crate::address_ranges::{Range, Ranges, cidr_key};
+
+/// The CIDRs of all `Prefilter` objects, by name.
+pub(crate) type PrefilterLists = BTreeMap<ObjectName, Arc<[IpPrefix]>>;
+
+/// What a node has to reach.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Needed {
+    #[error("node {0}")]
+    Node(NodeRef),
+    #[error("the Kubernetes API")]
+    KubernetesApi,
+    #[error("a server that the agent needs")]
+    Server,
+}
+
+/// The prefilters of a cluster. Cheap to clone and to compare, but [`Prefilter::keys`] takes a while.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Prefilter {
+    pub(crate) lists: PrefilterLists,
+    pub(crate) needed: Vec<(IpPrefix, Needed)>,
+}
+
+impl Prefilter {
+    /// Returns the sorted keys of the map, and a sentence for each object that does not apply as a whole.
+    pub fn keys(&self) -> (Vec<PrefilterKey>, Vec<String>) {
+        self.keys_within(PREFILTER_LEN as usize)
+    }
+
+    fn keys_within(&self, room: usize) -> (Vec<PrefilterKey>, Vec<String>) {
+        let cut_off = self.cut_off();
+        let (mut keys, mut problems) = (Vec::new(), Vec::new());
+        for (name, cidrs) in &self.lists {
+            let before = keys.len();
+            if before + cidrs.len() > room {
+                problems.push(format!(
+                    "Prefilter {name} does not apply: all objects together may have {room} CIDRs"
+                ));
+                continue;
+            }
+            let accepted = cidrs.iter().filter(|cidr| cut_off(**cidr).is_none());
+            keys.extend(accepted.map(|cidr| PrefilterKey::new(cidr_key(*cidr))));
+            let refused = before + cidrs.len() - keys.len();
+            if let Some((cidr, (at, needed))) =
+                cidrs.iter().filter(|_| refused > 0).find_map(|cidr| Some((cidr, cut_off(*cidr)?)))
+            {
+                problems.push(format!(
+                    "Prefilter {name}: refused {refused} of its CIDRs, such as {cidr}, which would cut off {needed} at {at}; use \
+                     smaller CIDRs"
+                ));
+            }
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        (keys, problems)
+    }
+
+    /// Returns the object and the CIDR that drop the packets from an address.
+    pub(crate) fn find(&self, address: IpAddr) -> Option<(&ObjectName, IpPrefix)> {
+        let cut_off = self.cut_off();
+        let mut all = self.lists.iter().flat_map(|(name, cidrs)| cidrs.iter().map(move |cidr| (name, *cidr)));
+        all.find(|(_, cidr)| cidr.contains(address) && cut_off(*cidr).is_none())
+    }
+
+    /// Returns a function that finds what a CIDR would cut off.
+    fn cut_off<'a>(&'a self) -> impl Fn(IpPrefix) -> Option<&'a (IpPrefix, Needed)> {
+        // `::/8` contains the mapped addresses of IPv4, but drops none of them.
+        let family = |cidr: IpPrefix| usize::from(cidr_key(cidr).address.is_ipv4());
+        let mut ranges: [Ranges<_>; 2] = Default::default();
+        for needed @ (cidr, _) in &self.needed {
+            ranges[family(*cidr)].insert_if_free(Range::prefix(*cidr), needed);
+        }
+        move |cidr| ranges[family(cidr)].overlapping(Range::prefix(cidr)).next().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_object_applies_as_a_whole_or_not_at_all_when_the_map_is_full() {
+        let list = |name: &str, cidrs: &[&str]| {
+            (ObjectName::new(name).unwrap(), cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect())
+        };
+        let lists = [
+            list("a", &["192.0.2.0/25"]),
+            list("b", &["198.51.100.0/24", "203.0.113.0/24"]),
+            list("c", &["192.0.2.128/25"]),
+        ];
+        let (keys, problems) = Prefilter { lists: lists.into(), needed: Vec::new() }.keys_within(2);
+        assert_eq!(keys.len(), 2);
+        assert_eq!(problems, ["Prefilter b does not apply: all objects together may have 2 CIDRs"]);
+    }
+}

@@ -1,0 +1,89 @@
+//! Decides which backends reply to clients outside of the mesh themselves: [direct server return](landbridge_bpf_verdict::dsr).
+//!
+//! All others get their packets with SNAT: those of other clusters without consent, of Cilium's nodes, on the network of a
+//! node, and those with a limit of connections, which the first node counts by their replies.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use landbridge_bpf_maps::{Address, Algorithm, ServiceKey};
+use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
+use landbridge_kvstore_schema::{ClusterName, ForwardingMode, LocalService};
+
+use super::Services;
+use crate::{LocalNode, MeshNode, ServiceSpec};
+
+/// Settings of an agent for direct server return.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DsrSettings {
+    /// For services without an annotation.
+    pub mode: ForwardingMode,
+    /// Other clusters that take part, in both directions.
+    pub clusters: BTreeSet<ClusterName>,
+}
+
+impl DsrSettings {
+    pub(crate) fn mode_of(&self, service: &LocalService) -> ForwardingMode {
+        let has_limit = service.balance.failover.passive_health.max_connections > 0;
+        if has_limit { ForwardingMode::Snat } else { service.balance.forwarding_mode.unwrap_or(self.mode) }
+    }
+
+    /// Whether `local` exchanges such clients with a node.
+    pub(crate) fn includes(&self, local: &LocalNode, node: &MeshNode) -> bool {
+        let is_allowed = node.name.cluster == local.cluster || self.clusters.contains(&node.name.cluster);
+        is_allowed && !node.is_cilium && !local.is_this_node(&node.name)
+    }
+}
+
+/// The backends of a service that can reply directly.
+#[derive(Default)]
+pub(crate) struct DsrBackends {
+    mode: ForwardingMode,
+    addresses: BTreeSet<Address>,
+}
+
+impl Services<'_> {
+    pub(super) fn dsr_backends(
+        &self,
+        service: &LocalService,
+        all: impl Iterator<Item = IpAddr>,
+    ) -> DsrBackends {
+        let Some(settings) = self.dsr.filter(|settings| settings.mode_of(service) != ForwardingMode::Snat)
+        else {
+            return DsrBackends::default();
+        };
+        let can_reply = |address: &IpAddr| {
+            // The tunnel has room for the last eight bytes of the address. The others are those of the pods' gateway.
+            let first_half = |address: IpAddr| Address::from(address).halves()[0];
+            self.topology.node_with(*address).is_some_and(|node| {
+                settings.includes(self.local, node)
+                    && !node.has(*address)
+                    && node.routers.iter().any(|router| first_half(*router) == first_half(*address))
+            })
+        };
+        DsrBackends {
+            mode: settings.mode_of(service),
+            addresses: all.filter(can_reply).map(Address::from).collect(),
+        }
+    }
+}
+
+impl DsrBackends {
+    /// Marks them in a frontend, if it has direct server return.
+    pub(crate) fn mark(&self, key: &ServiceKey, mut spec: ServiceSpec) -> ServiceSpec {
+        let has_protocol = matches!(
+            (self.mode, key.protocol),
+            (ForwardingMode::Dsr, TCP | UDP) | (ForwardingMode::Hybrid, TCP)
+        );
+        if has_protocol && key.scope == ServiceKey::EXTERNAL {
+            // A router sends ICMP errors to any node, and that has to find the backend of the connection.
+            if spec.settings.algorithm == Algorithm::Random {
+                spec.settings.algorithm = Algorithm::TupleHash;
+            }
+            for backend in &mut spec.backends {
+                backend.has_dsr = self.addresses.contains(&backend.address).into();
+            }
+        }
+        spec
+    }
+}

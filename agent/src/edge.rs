@@ -1,0 +1,79 @@
+//! Traffic with the outside: the settings, the task that fills the prefilter, and the probes for direct server return.
+//!
+//! The [writer](crate::datapath::writer) has XDP and pacing, because they belong to interfaces.
+
+pub(crate) mod prefilter;
+pub(crate) mod return_path;
+
+use anyhow::ensure;
+use landbridge_agent_mesh::{DsrSettings, OtherCni};
+use landbridge_kvstore_schema::{ClusterName, ForwardingMode};
+
+/// Settings for traffic with the outside.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct EdgeArgs {
+    /// Forward clients of node ports and load balancers to other nodes in XDP, and apply prefilters there
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_ACCELERATION",
+        value_name = "MODE",
+        default_value = "disabled",
+        help_heading = "Edge"
+    )]
+    pub(crate) acceleration: Acceleration,
+    /// How clients outside reach backends on other nodes: snat, dsr (direct server return), or hybrid (dsr for TCP)
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_FORWARDING_MODE",
+        value_name = "MODE",
+        default_value = "snat",
+        help_heading = "Edge"
+    )]
+    pub(crate) forwarding_mode: ForwardingMode,
+    /// Connected clusters that take part in direct server return, separated by commas. They have to name this one, too
+    ///
+    /// Their nodes can make pods of this cluster send replies with any source address to the outside.
+    #[arg(
+        long,
+        env = "LANDBRIDGE_AGENT_DSR_CLUSTERS",
+        value_name = "NAMES",
+        value_delimiter = ',',
+        help_heading = "Edge"
+    )]
+    dsr_clusters: Vec<ClusterName>,
+    /// Pace new pods with kubernetes.io/egress-bandwidth, with the queueing discipline fq on the uplinks
+    #[arg(long, env = "LANDBRIDGE_AGENT_BANDWIDTH_MANAGER", help_heading = "Edge")]
+    pub(crate) bandwidth_manager: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Acceleration {
+    /// Only tc
+    Disabled,
+    /// XDP in the drivers. An uplink without it uses tc, and is a problem in `clusterctl status`
+    Native,
+    /// XDP where the driver has it
+    BestEffort,
+}
+
+impl EdgeArgs {
+    /// # Errors
+    /// If the node has another CNI that these settings do not work with.
+    pub(crate) fn check(&self, other_cni: OtherCni) -> anyhow::Result<()> {
+        ensure!(
+            other_cni != OtherCni::Chained
+                || self.acceleration == Acceleration::Disabled && !self.bandwidth_manager,
+            "--chained: the other CNI has the uplinks; leave out --acceleration and --bandwidth-manager"
+        );
+        ensure!(
+            other_cni == OtherCni::None || self.forwarding_mode == ForwardingMode::Snat,
+            "--forwarding-mode: {} does not work beside another CNI; use snat",
+            self.forwarding_mode.name()
+        );
+        Ok(())
+    }
+
+    pub(crate) fn dsr(&self) -> DsrSettings {
+        DsrSettings { mode: self.forwarding_mode, clusters: self.dsr_clusters.iter().cloned().collect() }
+    }
+}

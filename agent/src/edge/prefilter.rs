@@ -1,0 +1,87 @@
+//! The only writer of the prefilter's map. A million CIDRs take seconds, and no other change waits for them.
+
+use std::time::Duration;
+
+use landbridge_agent_mesh::Prefilter;
+use landbridge_bpf_loader::maps::PrefilterKey;
+use landbridge_bpf_loader::{MapError, PrefilterMap};
+use landbridge_daemon::chain;
+use tokio::sync::watch;
+use tokio::task::{block_in_place, yield_now};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::status::report::PrefilterState;
+
+/// Keys that are written at once. The task can be cancelled between them.
+const BATCH_LEN: usize = 16_384;
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(crate) struct PrefilterWriter {
+    map: PrefilterMap,
+    /// `None` before the store is read. Until then the map stays as it is.
+    desired: watch::Receiver<Option<Prefilter>>,
+    state: watch::Sender<PrefilterState>,
+    /// The sorted keys of the map. `None` if they have to be read.
+    actual: Option<Vec<PrefilterKey>>,
+}
+
+impl PrefilterWriter {
+    pub(crate) fn new(
+        map: PrefilterMap,
+    ) -> (Self, watch::Sender<Option<Prefilter>>, watch::Receiver<PrefilterState>) {
+        let ((sender, desired), (state, states)) =
+            (watch::channel(None), watch::channel(PrefilterState::default()));
+        (Self { map, desired, state, actual: None }, sender, states)
+    }
+
+    pub(crate) async fn run(mut self) -> ! {
+        loop {
+            let mut has_failed = false;
+            let desired = self.desired.borrow_and_update().clone();
+            if let Some(desired) = desired {
+                let (keys, mut problems) = block_in_place(|| desired.keys());
+                let mut cidrs = u32::try_from(keys.len()).unwrap_or(u32::MAX);
+                if let Err(error) = self.write(keys).await {
+                    problems.push(format!("the prefilter is not up to date: {}", chain(&error)));
+                    (has_failed, cidrs) = (true, self.state.borrow().cidrs);
+                }
+                self.publish(&PrefilterState { cidrs, problems });
+            }
+            tokio::select! {
+                Ok(()) = self.desired.changed() => {}
+                () = sleep(RETRY_INTERVAL), if has_failed => {}
+                // The reconciler has ended, and its error is the one to report.
+                else => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Removes first, because a CIDR may cut off a new node, and because the map may be full.
+    async fn write(&mut self, desired: Vec<PrefilterKey>) -> Result<(), MapError> {
+        let actual = self.actual.take().map_or_else(|| block_in_place(|| self.map.keys()), Ok)?;
+        let only_in = |one: &[PrefilterKey], other: &[PrefilterKey]| -> Vec<_> {
+            block_in_place(|| one.iter().filter(|key| other.binary_search(key).is_err()).copied().collect())
+        };
+        for keys in only_in(&actual, &desired).chunks(BATCH_LEN) {
+            block_in_place(|| self.map.remove(keys))?;
+            yield_now().await;
+        }
+        for keys in only_in(&desired, &actual).chunks(BATCH_LEN) {
+            block_in_place(|| self.map.insert(keys))?;
+            yield_now().await;
+        }
+        self.actual = Some(desired);
+        Ok(())
+    }
+
+    fn publish(&self, state: &PrefilterState) {
+        let before = self.state.send_replace(state.clone());
+        if state.cidrs != before.cidrs {
+            info!(cidrs = state.cidrs, "prefilter changed");
+        }
+        for problem in state.problems.iter().filter(|problem| !before.problems.contains(problem)) {
+            warn!(problem, "problem found");
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Finds out whether the network forwards packets of this node with a foreign source. Direct server return needs that.
+
+use std::future::poll_fn;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use landbridge_agent_mesh::ReturnProbe;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info, warn};
+
+use crate::health::icmp::{Echo, EchoSocket, Message};
+
+const INTERVAL: Duration = Duration::from_secs(10);
+const TRIES: u16 = 3;
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Publishes the result from time to time: `None` without probes, or if no node replies at all.
+pub(crate) async fn run(
+    mut probes: watch::Receiver<Vec<ReturnProbe>>,
+    result: watch::Sender<Option<bool>>,
+) -> ! {
+    let mut last = None;
+    loop {
+        let current = probes.borrow_and_update().clone();
+        let both = current
+            .iter()
+            .map(|probe| join(has_reply(probe.foreign, probe.to), has_reply(probe.own, probe.to)));
+        let replies = join_all(both).await;
+        let found =
+            replies.into_iter().filter(|(foreign, own)| *foreign || *own).map(|(foreign, _)| foreign).max();
+        // A new node does not know this one yet, and has no tunnel for its reply.
+        let is_confirmed = std::mem::replace(&mut last, found) == found || found != Some(false);
+        if is_confirmed {
+            match (result.send_replace(found), found) {
+                (None | Some(true), Some(false)) => {
+                    warn!("the network drops packets with a foreign source, direct server return fails");
+                }
+                (Some(false), Some(true)) => {
+                    info!("the network forwards packets with a foreign source again");
+                }
+                _ => {}
+            }
+        }
+        tokio::select! {
+            Ok(()) = probes.changed() => {}
+            () = sleep(if is_confirmed { INTERVAL } else { TIMEOUT }) => {}
+        }
+    }
+}
+
+async fn has_reply(from: IpAddr, to: IpAddr) -> bool {
+    let replied = ping(from, to).await;
+    replied
+        .inspect_err(|error| debug!(%from, %to, %error, "probe for direct server return not sent"))
+        .unwrap_or_default()
+}
+
+async fn ping(from: IpAddr, to: IpAddr) -> io::Result<bool> {
+    let socket = EchoSocket::open(from, Echo { identifier: 1, secret: RandomState::new().hash_one(to) })?;
+    for sequence in 0..TRIES {
+        socket.writable().await?;
+        socket.send(to, sequence, None)?;
+        let reply = async {
+            while !matches!(socket.receive(), Ok(Some((_, Message::Reply(_))))) {
+                poll_fn(|context| socket.poll_readable(context)).await?;
+            }
+            Ok(true)
+        };
+        if let Ok(replied) = timeout(TIMEOUT, reply).await {
+            return replied;
+        }
+    }
+    Ok(false)
+}

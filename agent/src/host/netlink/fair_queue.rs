@@ -1,0 +1,153 @@
+//! Gives an interface the queueing discipline `fq`, which holds each packet until its departure time.
+//!
+//! It replaces only what the kernel has chosen by default. An interface with several queues gets one `fq` for each.
+
+use futures_util::TryStreamExt;
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use rtnetlink::packet_route::RouteNetlinkMessage::{DelQueueDiscipline, NewQueueDiscipline};
+use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
+
+use super::{Netlink, NetlinkError, failed};
+
+/// Marks the root as that of this program: "LB".
+const HANDLE: TcHandle = TcHandle { major: 0x4c42, minor: 0 };
+
+/// Why an interface has no `fq`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FairQueueError {
+    #[error("the kernel has no queueing discipline fq")]
+    Unsupported,
+    #[error("another program has set the queueing discipline {0}")]
+    Taken(String),
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Qdisc {
+    parent: TcHandle,
+    /// [`TcHandle::UNSPEC`] for a default of the kernel.
+    handle: TcHandle,
+    kind: String,
+}
+
+impl Netlink {
+    /// # Errors
+    /// [`FairQueueError`]. Unless netlink fails, the interface has what it had before.
+    pub(crate) async fn set_fair_queue(&self, index: u32) -> Result<(), FairQueueError> {
+        // The children of the default `mq` have no parent to name, so that takes two rounds.
+        for _ in 0..2 {
+            let changes = missing(
+                &self
+                    .qdiscs()
+                    .await?
+                    .into_iter()
+                    .filter(|(of, _)| *of == index)
+                    .map(|(_, qdisc)| qdisc)
+                    .collect::<Vec<_>>(),
+            )?;
+            if changes.is_empty() {
+                break;
+            }
+            for qdisc in changes {
+                let action = format!("set the queueing discipline {} of interface {index}", qdisc.kind);
+                match self
+                    .change_qdisc(
+                        NewQueueDiscipline(message(index, qdisc)),
+                        NLM_F_CREATE | NLM_F_REPLACE,
+                        action,
+                    )
+                    .await
+                {
+                    Err(error) if error.source.kind() == std::io::ErrorKind::NotFound => {
+                        self.remove_fair_queues().await?;
+                        return Err(FairQueueError::Unsupported);
+                    }
+                    changed => changed?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives all interfaces their default back.
+    pub(crate) async fn remove_fair_queues(&self) -> Result<(), NetlinkError> {
+        for (index, qdisc) in self.qdiscs().await? {
+            if (qdisc.parent, qdisc.handle) == (TcHandle::ROOT, HANDLE) {
+                let action = format!("remove the queueing discipline of interface {index}");
+                self.change_qdisc(DelQueueDiscipline(message(index, qdisc)), 0, action).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns those of all interfaces, with the index of each.
+    async fn qdiscs(&self) -> Result<Vec<(u32, Qdisc)>, NetlinkError> {
+        let all = self.handle.qdisc().get().execute().map_ok(|TcMessage { header, attributes, .. }| {
+            let kind = attributes.into_iter().find_map(|attribute| match attribute {
+                TcAttribute::Kind(kind) => Some(kind),
+                _ => None,
+            });
+            (
+                header.index.unsigned_abs(),
+                Qdisc { parent: header.parent, handle: header.handle, kind: kind.unwrap_or_default() },
+            )
+        });
+        all.try_collect().await.map_err(failed("list the queueing disciplines"))
+    }
+}
+
+fn message(index: u32, Qdisc { parent, handle, kind }: Qdisc) -> TcMessage {
+    let mut message = TcMessage::with_index(i32::try_from(index).unwrap_or(i32::MAX));
+    (message.header.parent, message.header.handle) = (parent, handle);
+    message.attributes = vec![TcAttribute::Kind(kind)];
+    message
+}
+
+/// Returns what an interface with these queueing disciplines needs next.
+fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
+    let new = |parent, handle, kind: &str| Qdisc { parent, handle, kind: kind.to_owned() };
+    let Some(root) = present.iter().find(|qdisc| qdisc.parent == TcHandle::ROOT) else {
+        return Ok(vec![new(TcHandle::ROOT, HANDLE, "fq")]);
+    };
+    let is_multiqueue = root.kind == "mq";
+    let is_leaf =
+        |qdisc: &&Qdisc| if is_multiqueue { qdisc.parent.major == root.handle.major } else { *qdisc == root };
+    let others: Vec<_> = present.iter().filter(is_leaf).filter(|qdisc| qdisc.kind != "fq").collect();
+    if let Some(foreign) = others.iter().find(|qdisc| qdisc.handle != TcHandle::UNSPEC) {
+        return Err(FairQueueError::Taken(foreign.kind.clone()));
+    }
+    Ok(match root.handle {
+        _ if others.is_empty() => Vec::new(),
+        TcHandle::UNSPEC => vec![new(TcHandle::ROOT, HANDLE, if is_multiqueue { "mq" } else { "fq" })],
+        HANDLE => others.iter().map(|leaf| new(leaf.parent, TcHandle::UNSPEC, "fq")).collect(),
+        _ => return Err(FairQueueError::Taken(root.kind.clone())),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_defaults_of_the_kernel_are_replaced() {
+        let handle = |major, minor| TcHandle { major, minor };
+        let qdisc =
+            |parent, major, kind: &str| Qdisc { parent, handle: handle(major, 0), kind: kind.to_owned() };
+        let root = |major, kind| qdisc(TcHandle::ROOT, major, kind);
+        let next = |present: &[Qdisc]| {
+            missing(&[present, &[qdisc(TcHandle::INGRESS, 0xffff, "clsact")]].concat())
+                .map_err(|error| error.to_string())
+        };
+        let own = HANDLE.major;
+        assert_eq!(next(&[root(0, "fq_codel")]), Ok(vec![root(own, "fq")]));
+        assert_eq!(next(&[root(0x8001, "fq")]), Ok(vec![]));
+        assert_eq!(next(&[root(0, "mq"), qdisc(handle(0, 1), 0, "fq")]), Ok(vec![]));
+        assert_eq!(next(&[root(0, "mq"), qdisc(handle(0, 1), 0, "fq_codel")]), Ok(vec![root(own, "mq")]));
+        let half =
+            [root(own, "mq"), qdisc(handle(own, 1), 0x8002, "fq"), qdisc(handle(own, 2), 0, "fq_codel")];
+        assert_eq!(next(&half), Ok(vec![qdisc(handle(own, 2), 0, "fq")]));
+        assert!(next(&[root(1, "htb")]).unwrap_err().ends_with("htb"));
+        assert!(next(&[root(1, "mq"), qdisc(handle(1, 1), 0, "fq_codel")]).unwrap_err().ends_with("mq"));
+    }
+}

@@ -1,0 +1,46 @@
+//! The status of traffic with the outside: XDP, direct server return, pacing.
+
+use std::collections::BTreeMap;
+
+use landbridge_api::admin::{EdgeStatus, UplinkStatus};
+use landbridge_api::checks;
+use landbridge_kvstore_schema::{EdgeReport, NodeReport, ObjectName, UplinkReport};
+
+use super::problems::Problems;
+
+/// `None` for a node that uses none of this.
+pub(super) fn status(report: &EdgeReport) -> Option<EdgeStatus> {
+    let uplink = |(name, UplinkReport { xdp, pacing }): (&String, &UplinkReport)| UplinkStatus {
+        name: name.clone(),
+        has_xdp: *xdp == Some(Ok(())),
+        xdp_refusal: xdp.clone().and_then(Result::err).unwrap_or_default(),
+        has_pacing: *pacing == Some(Ok(())),
+        pacing_refusal: pacing.clone().and_then(Result::err).unwrap_or_default(),
+    };
+    (*report != EdgeReport::default()).then(|| EdgeStatus {
+        uplinks: report.uplinks.iter().map(uplink).collect(),
+        accelerated_packets: report.accelerated,
+        forwarding_mode: report.forwarding_mode.name().to_owned(),
+        has_return_path: report.has_return_path,
+        prefilter_cidrs: report.prefilter_cidrs,
+    })
+}
+
+pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
+    for (node, NodeReport { edge, .. }) in reports {
+        for (name, uplink) in edge.uplinks.iter().filter(|_| edge.needs_xdp) {
+            if let Some(Err(refusal)) = &uplink.xdp {
+                problems.push(
+                    &checks::XDP,
+                    format!("node {node}: {name} has no XDP, so tc forwards its packets: {refusal}"),
+                );
+            }
+        }
+        if edge.has_return_path == Some(false) {
+            problems.push(&checks::RETURN_PATH, format!(
+                "node {node}: the network drops its packets with a foreign source, so that direct server return fails; use the \
+                 forwarding mode snat, or switch off the source check"
+            ));
+        }
+    }
+}

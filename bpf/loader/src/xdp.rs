@@ -1,0 +1,94 @@
+//! Attaches the XDP program to the drivers of the uplinks.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use aya::Ebpf;
+use aya::programs::{Program, ProgramError, XdpMode};
+
+use crate::error::DatapathError;
+use crate::hooks::{interface_directory, pin, remove_others, replace_pinned};
+use crate::link;
+
+/// The program, which is also the name of its pin.
+pub(crate) const ACTIVE: &str = "xdp_uplink";
+/// Takes its place while tc has to see all packets.
+pub(crate) const PAUSED: &str = "xdp_paused";
+
+/// Why an interface has no XDP program of the datapath.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum XdpRefusal {
+    #[error("another XDP program is attached")]
+    Taken,
+    #[error("its driver has no native XDP, or not with these offloads")]
+    Unsupported,
+    #[error("its driver refuses XDP with this MTU or number of queues ({0})")]
+    Settings(String),
+}
+
+/// Uplinks by name, and whether each has the program.
+pub type XdpInterfaces = Vec<(String, Result<(), XdpRefusal>)>;
+
+/// Attaches `program` to `interfaces`, or replaces the program there, and detaches it from all others. Pins the links below
+/// `links`. An interface that refuses stays as it is.
+pub(crate) fn attach_all(
+    object: &mut Ebpf,
+    program: &'static str,
+    links: &Path,
+    interfaces: &[String],
+) -> Result<XdpInterfaces, DatapathError> {
+    let (mut results, mut kept) = (Vec::new(), Vec::<PathBuf>::new());
+    for interface in interfaces {
+        let directory = interface_directory(links, interface)?;
+        let result = attach(object, program, interface, directory.join(ACTIVE))?;
+        kept.extend(result.is_ok().then_some(directory));
+        results.push((interface.clone(), result));
+    }
+    detach_others(links, &kept)?;
+    Ok(results)
+}
+
+/// Detaches the program from all interfaces except those with the directories `kept`.
+pub(crate) fn detach_others(links: &Path, kept: &[PathBuf]) -> Result<(), DatapathError> {
+    for directory in
+        crate::hooks::directories(links)?.into_iter().filter(|directory| !kept.contains(directory))
+    {
+        // If this fails, the program is detached when its pin is deleted.
+        let _ = link::detach(&directory.join(ACTIVE));
+    }
+    remove_others(links, kept, &[])
+}
+
+fn attach(
+    object: &mut Ebpf,
+    name: &'static str,
+    interface: &str,
+    path: PathBuf,
+) -> Result<Result<(), XdpRefusal>, DatapathError> {
+    let failed = |source| DatapathError::Attach { program: name, target: interface.to_owned(), source };
+    let Some(Program::Xdp(program)) = object.program_mut(name) else {
+        return Err(DatapathError::Missing(name));
+    };
+    if replace_pinned(&path, name, program.fd().map_err(failed)?)? {
+        return Ok(Ok(()));
+    }
+    let id = match program.attach(interface, XdpMode::Driver) {
+        Ok(id) => id,
+        Err(ProgramError::SyscallError(error)) => return Ok(Err(refusal(&error.io_error))),
+        // After `EINVAL`, aya asks again through netlink, where the driver gives its reason.
+        Err(ProgramError::XdpError(aya::programs::XdpError::NetlinkError(error))) => {
+            return Ok(Err(XdpRefusal::Settings(error.to_string())));
+        }
+        Err(error) => return Err(failed(error)),
+    };
+    let link = program.take_link(id).map_err(failed)?;
+    pin(link.try_into().map_err(|source| DatapathError::Link { program: name, source })?, path).map(Ok)
+}
+
+fn refusal(error: &io::Error) -> XdpRefusal {
+    match error.raw_os_error() {
+        Some(libc::EBUSY | libc::EEXIST) => XdpRefusal::Taken,
+        Some(libc::EOPNOTSUPP) => XdpRefusal::Unsupported,
+        _ => XdpRefusal::Settings(error.to_string()),
+    }
+}

@@ -1,0 +1,137 @@
+//! Direct server return. See [`dsr`] for the format.
+//!
+//! ```text
+//!  first node           external_dnat ─► tunnel
+//!  node of the backend  from_overlay ┈► dsr_arrival ┈► external_policy ─► pod ┈► external_reply ─► client
+//! ```
+//!
+//! The second node keeps the same entries as if the client had called it. So a router may move a connection to that node, too.
+
+use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect, macros::classifier, programs::TcContext};
+use landbridge_bpf_maps::{
+    Direction, Reason, ServiceFlow, ServiceFlowKey, Step, TracePoint, TriedBackend, identity,
+};
+use landbridge_bpf_verdict::{
+    ConntrackStatus, Flow, Fragments, Scope, ServiceFlows,
+    dsr::{self, is_outsider},
+    packet::tcp,
+    service_nat::{reply_key, set_backend},
+};
+
+use crate::config::{overlay_interface, overlay_mtu, router_of};
+use crate::packet::events::{trace, trace_arrival};
+use crate::packet::frame::{Dropped, OrDrop, Outcome, apply_hop, finish, read_packet};
+use crate::packet::tail_calls::{TailCallArgs, tail_call};
+use crate::packet::tunnel::{TUNNEL_KEY_SET, TunnelKey, node_underlay, read_tunnel_key, set_tunnel_key};
+use crate::services::nat::{accept_backend, dnat_to, track_request};
+use crate::state::edge::is_dsr_sender;
+use crate::state::metrics::count;
+use crate::state::tables::{Maps, endpoint, ipcache_entry, sender_entry, to_result};
+
+const OUT: Direction = Direction::Egress;
+const IN: Direction = Direction::Ingress;
+
+/// Translates a packet that another node has forwarded unchanged, for the backend that it has selected.
+#[classifier]
+pub fn dsr_arrival(ctx: TcContext) -> i32 {
+    let outcome = arrive(&ctx);
+    finish(&ctx, outcome)
+}
+
+/// Sends the packet of a client with the identity `peer` to the node of its backend.
+#[inline(always)]
+pub fn forward(ctx: &TcContext, flow: &mut Flow, backend: &ServiceFlow, peer: u32) -> Outcome {
+    to_result(forward_dsr_global(ctx.skb.skb, flow, backend, peer)).or_drop(OUT)?;
+    ctx.set_mark(TUNNEL_KEY_SET);
+    // SAFETY: the helper takes two numbers.
+    Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32)
+}
+
+/// See [`forward`]. Returns the drop reason, or 0.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn forward_dsr_global(
+    skb: *mut __sk_buff,
+    flow: *mut Flow,
+    backend: *const ServiceFlow,
+    peer: u32,
+) -> u64 {
+    // SAFETY: null or valid (see `tables`), and the caller lends the flow.
+    let (Some(flow), Some(backend)) = (unsafe { (flow.as_mut(), backend.as_ref()) }) else {
+        return Reason::INVALID_PACKET.0.into();
+    };
+    prepare(&TcContext::new(skb), flow, backend, peer).map_or_else(|reason| reason.0.into(), |()| 0)
+}
+
+#[inline(always)]
+fn prepare(ctx: &TcContext, flow: &mut Flow, backend: &ServiceFlow, peer: u32) -> Result<(), Reason> {
+    Maps.remember_ports(flow);
+    set_backend(flow, backend);
+    let receiver = ipcache_entry(&backend.address);
+    let status = track_request(flow, receiver.identity, true)?;
+    set_tunnel_key(ctx, &node_underlay(receiver.node)?, identity::DSR)?;
+    apply_hop(ctx, flow.version, &dsr::encode(backend))?;
+    count(Reason::FORWARDED, OUT, ctx.len());
+    trace(ctx, flow, TracePoint::ToOverlay, OUT, (peer, receiver.identity), status);
+    Ok(())
+}
+
+#[inline(always)]
+fn arrive(ctx: &TcContext) -> Outcome {
+    let dropped = |reason| Err(Dropped { reason, direction: IN });
+    {
+        let mut tunnel = TunnelKey::default();
+        read_tunnel_key(ctx, &mut tunnel).or_drop(IN)?;
+        if !is_dsr_sender(&tunnel.source) {
+            return dropped(Reason::UNKNOWN_SENDER);
+        }
+    }
+    let mut flow = Flow::default();
+    if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {
+        return dropped(Reason::UNSUPPORTED_PROTOCOL);
+    }
+    let client = sender_entry(&flow.origin);
+    // No node may speak for a pod or node in this way.
+    if !is_outsider(client) {
+        return dropped(Reason::INVALID_SOURCE);
+    }
+    trace_arrival(ctx, &flow, TracePoint::FromOverlay, IN, (client.identity, identity::HOST));
+    Maps.fill_in_ports(&mut flow).or_drop(IN)?;
+    let Ok(macs) = ctx.load(0) else { return dropped(Reason::INVALID_PACKET) };
+    let (address, port) = dsr::decode(macs, &router_of(flow.version));
+    let backend = TriedBackend { address, port, ..TriedBackend::default() };
+    let mut receiver = ServiceFlow::default();
+    if endpoint(&backend.address).is_none() || !accept_backend(&flow, &backend, &mut receiver).or_drop(IN)? {
+        return dropped(Reason::UNKNOWN_TARGET);
+    }
+    dnat_to(ctx, &mut flow, &mut receiver).or_drop(IN)?;
+    TailCallArgs { peer: client.identity, status: ConntrackStatus::default() }.write(ctx);
+    tail_call(ctx, Step::ExternalPolicy, IN)
+}
+
+/// Tells a client in the SYN-ACK to send segments that fit into a tunnel, if another node forwards them. `flow` has the
+/// service as its source already. See [`dsr::clamp_segment_size`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    /// A tunnel over IPv6 needs this many bytes more.
+    const LONGER_HEADER: u32 = 20;
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = unsafe { flow.as_ref() }.filter(|flow| flow.tcp_flags & tcp::SYN != 0) else { return 0 };
+    let request =
+        ServiceFlowKey { direction: ServiceFlowKey::TO_SERVICE, ..reply_key(flow, flow.destination, 0) };
+    if Maps.service_flow(&request).is_none_or(|entry| entry.position != ServiceFlow::REDIRECTED) {
+        return 0;
+    }
+    // Linux and gVisor put this option first.
+    let (ctx, header) = (TcContext::new(skb), usize::from(flow.transport));
+    let Ok([offset, _, old]) = ctx.load::<[u32; 3]>(header + 12) else { return 0 };
+    let mtu = overlay_mtu().saturating_sub(LONGER_HEADER);
+    if offset.to_ne_bytes()[0] >> 4 > 5
+        && let Some(new) = dsr::clamp_segment_size(old, mtu, flow.version)
+        && ctx.l4_csum_replace(header + 16, old.into(), new.into(), 4).is_ok()
+    {
+        let _ = ctx.store(header + 20, &new, 0);
+    }
+    0
+}

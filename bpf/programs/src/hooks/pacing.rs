@@ -1,0 +1,54 @@
+//! The program that [paces](landbridge_bpf_verdict::pacing) a pod. Only pods with a rate have it, before `from_pod`.
+
+use aya_ebpf::{
+    bindings::BPF_F_NO_PREALLOC,
+    btf_maps::HashMap,
+    helpers::{bpf_ktime_get_ns, bpf_skb_set_tstamp},
+    macros::{btf_map, classifier},
+    programs::TcContext,
+};
+use landbridge_bpf_maps::{Address, Direction, PACING_LEN, Pacing, Reason, identity};
+use landbridge_bpf_verdict::pacing::schedule;
+
+use crate::hooks::encryption::{DESTINATION, address_global};
+use crate::packet::frame::{OrDrop, PASS, finish, interface};
+use crate::state::connections::compare_exchange;
+use crate::state::tables::{endpoint, ipcache_entry};
+
+/// The time of a packet is its departure on the monotonic clock (`BPF_SKB_CLOCK_MONOTONIC`). Only then does it stay when the
+/// packet is forwarded.
+const MONOTONIC: u8 = 1;
+/// Other CPUs may send packets of the same pod at the same time.
+const ATTEMPTS: u32 = 8;
+
+#[btf_map]
+static PACING: HashMap<u32, Pacing, { PACING_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+
+/// Hook: packets from a pod with a rate. Those that stay on the node do not count.
+#[classifier]
+pub fn pace(ctx: TcContext) -> i32 {
+    let Some(pacing) = PACING.get_ptr_mut(interface(&ctx)) else { return PASS };
+    let (skb, mut to) = (ctx.skb.skb, Address::default());
+    if address_global(skb, DESTINATION, &mut to) == 0
+        || endpoint(&to).is_some()
+        || ipcache_entry(&to).identity == identity::HOST
+    {
+        return PASS;
+    }
+    // SAFETY: the kernel passes a valid context, and keeps the entry while the program runs.
+    unsafe {
+        let wanted = if (*skb).tstamp_type == MONOTONIC { (*skb).tstamp } else { 0 };
+        let (now, state) = (bpf_ktime_get_ns(), &raw mut (*pacing).next_departure);
+        for _ in 0..ATTEMPTS {
+            let next = state.read_volatile();
+            let Some(departure) = schedule((*pacing).bits_per_second, next, ctx.len(), wanted, now) else {
+                break;
+            };
+            if compare_exchange(state, next, departure.next) {
+                bpf_skb_set_tstamp(skb, departure.at, MONOTONIC.into());
+                return PASS;
+            }
+        }
+    }
+    finish(&ctx, Err(Reason::PACING_HORIZON).or_drop(Direction::Egress))
+}

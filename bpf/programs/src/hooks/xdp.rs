@@ -1,0 +1,248 @@
+//! The program in the driver of an uplink: the prefilter, and services whose backend is on another node.
+//!
+//! ```text
+//!  packet ─► prefilter ─► select the backend ─► route ─► track, masquerade ─► new headers ─► back out
+//!               │                │                │             │
+//!              drop              └────────────────┴─────────────┴─► unchanged, on to tc
+//! ```
+//!
+//! - It decides with the same functions and maps as [tc](super::external_services). So either may forward any packet of a
+//!   connection.
+//! - It changes a packet only when it is sure to send it. tc handles all the rest, and reports the errors.
+//! - If it has selected a backend, tc finds that in the maps. A second selection would prefer some backends.
+
+use aya_ebpf::{
+    bindings::{
+        xdp_action::{XDP_DROP, XDP_PASS, XDP_TX},
+        xdp_md,
+    },
+    btf_maps::PerCpuArray,
+    helpers::{bpf_get_prandom_u32, bpf_xdp_adjust_head, bpf_xdp_get_buff_len},
+    macros::{btf_map, xdp},
+    programs::XdpContext,
+};
+use landbridge_bpf_maps::{Address, Direction, NodeNumber, Reason, ServiceFlow, TracePoint, identity};
+use landbridge_bpf_verdict::{
+    Connections, Flow,
+    conntrack::{is_syn, to_nanoseconds},
+    dsr::{self, is_outsider},
+    hash::Hash,
+    packet::ETHERNET_LEN,
+    service_nat::set_backend,
+    xdp::{PacketMut, Tunnel, decrement_ttl, plain_len, translate},
+};
+
+use crate::config::{is_beside_kube_proxy, is_direct, is_geneve, overlay_port};
+use crate::packet::events::{report_xdp_drop, trace_xdp, wants_arrivals};
+use crate::packet::frame::{LINK_LOCAL, Linear, read_xdp_packet};
+use crate::packet::routing::route_back;
+use crate::packet::tunnel::{node_underlay, tunnel_mtu};
+use crate::services::nat::{Client, find_external_backend, is_for_service, track_request};
+use crate::state::edge::{is_prefiltered, tunnel_source};
+use crate::state::masquerade::{MasqueradeClient, Translation, masquerade_source, may_be_masquerade_reply};
+use crate::state::metrics::count;
+use crate::state::tables::{Maps, encrypted, has_tunnel, ipcache_entry, sender_entry};
+
+/// What the program knows about its packet. It is in a map, because the stack has no room.
+#[repr(C)]
+pub struct Passage {
+    flow: Flow,
+    backend: ServiceFlow,
+    /// Without a destination, the packet needs none.
+    tunnel: Tunnel,
+    /// The first 12 bytes of the frame to the next hop.
+    macs: [u32; 3],
+    /// Identities of client and backend.
+    identities: [u32; 2],
+    node: NodeNumber,
+}
+
+#[btf_map]
+static PASSAGE: PerCpuArray<Passage, 1> = PerCpuArray::new();
+
+/// Hook: packets from the underlay, before the kernel has a socket buffer for them.
+#[xdp(frags)]
+pub fn xdp_uplink(ctx: XdpContext) -> u32 {
+    let Some(passage) = PASSAGE.get_ptr_mut(0) else { return XDP_PASS };
+    // SAFETY: this CPU's own value, see `metrics`.
+    let passage = unsafe { &mut *passage };
+    passage.flow.version = 0;
+    let parsed = read_xdp_packet(ctx.ctx, &mut passage.flow);
+    if parsed != LINK_LOCAL && is_prefiltered(&passage.flow) != 0 {
+        return drop_packet(&ctx, &passage.flow, Reason::PREFILTERED);
+    }
+    if parsed != 0 || is_for_xdp(ctx.ctx, passage) == 0 {
+        return XDP_PASS;
+    }
+    if find_external_backend(&ctx, &mut passage.flow, &mut passage.backend) != Ok(true) {
+        return XDP_PASS;
+    }
+    if find_way(ctx.ctx, passage) == 0 {
+        leave_to_tc(passage);
+        return XDP_PASS;
+    }
+    forward(ctx.ctx, passage) as u32
+}
+
+/// Hook: takes the place of [`xdp_uplink`] while a drill injects faults in tc. Drivers restart if a program is detached.
+#[xdp(frags)]
+pub fn xdp_paused(_: XdpContext) -> u32 {
+    XDP_PASS
+}
+
+#[inline(always)]
+fn drop_packet(ctx: &XdpContext, flow: &Flow, reason: Reason) -> u32 {
+    count(reason, Direction::Ingress, frame_len(ctx.ctx));
+    report_xdp_drop(ctx.ctx, flow, reason);
+    XDP_DROP
+}
+
+#[inline(always)]
+fn frame_len(ctx: *mut xdp_md) -> u32 {
+    // SAFETY: the kernel passes a valid context.
+    unsafe { bpf_xdp_get_buff_len(ctx) as u32 }
+}
+
+// Global functions, see `tables`.
+
+/// Returns 1 for a plain packet of a client outside of the mesh, unless it may be a reply.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
+    // SAFETY: null or valid (see `tables`), and not aliased.
+    let Some(Passage { flow, tunnel, identities, .. }) = (unsafe { passage.as_mut() }) else { return 0 };
+    let client = sender_entry(&flow.source);
+    if !is_outsider(client) || may_be_masquerade_reply(flow) || wants_arrivals() {
+        return 0;
+    }
+    let Some(len) = plain_len(&Linear::of_xdp(&XdpContext::new(ctx)), flow) else { return 0 };
+    (tunnel.inner_len, identities[0]) = (len, client.identity);
+    let is_for_xdp = u32::from(len) + ETHERNET_LEN as u32 <= frame_len(ctx)
+        && encrypted(&flow.source).is_none()
+        && (!is_beside_kube_proxy() || is_for_service(flow, Client::EXTERNAL));
+    is_for_xdp.into()
+}
+
+/// Finds the tunnel and the next hop to the backend. Returns 0 if XDP cannot send the packet there.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
+    // SAFETY: null or valid (see `tables`), and not aliased.
+    let Some(Passage { flow, backend, tunnel, macs, identities, node }) = (unsafe { passage.as_mut() })
+    else {
+        return 0;
+    };
+    set_backend(flow, backend);
+    let receiver = ipcache_entry(&backend.address);
+    (identities[1], *node, tunnel.destination) = (receiver.identity, receiver.node, Address::default());
+    let mut len = u32::from(tunnel.inner_len);
+    let mut to = backend.address;
+    if receiver.node != NodeNumber::NONE && (!is_direct() || backend.has_dsr() || has_tunnel(receiver.node)) {
+        let Ok(underlay) = node_underlay(receiver.node) else { return 0 };
+        let Some(source) = tunnel_source(&underlay).filter(|_| len <= tunnel_mtu(receiver.node, flow)) else {
+            return 0;
+        };
+        (tunnel.source, tunnel.destination, to) = (source, underlay, underlay);
+        len += tunnel.overhead() as u32;
+    } else if backend.has_dsr()
+        || receiver.node == NodeNumber::NONE && receiver.identity != identity::REMOTE_NODE
+    {
+        // This node, or a server whose entry in the neighbour table nothing else would keep fresh.
+        return 0;
+    } else {
+        tunnel.source = masquerading(ctx, receiver.node).address(flow.version);
+    }
+    if encrypted(&to).is_some() { 0 } else { route_back(ctx, &tunnel.source, &to, len, macs) }
+}
+
+#[inline(always)]
+fn masquerading(ctx: *mut xdp_md, node_of_backend: NodeNumber) -> MasqueradeClient {
+    match node_of_backend {
+        // SAFETY: the kernel passes a valid context.
+        NodeNumber::NONE => MasqueradeClient::external(unsafe { (*ctx).ingress_ifindex }),
+        _ => MasqueradeClient::EXTERNAL_TO_POD,
+    }
+}
+
+/// Makes the entry that the selected backend needs to stay valid.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn leave_to_tc(passage: *const Passage) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(Passage { flow, backend, identities, .. }) = (unsafe { passage.as_ref() }) else { return 0 };
+    if is_syn(flow) || !Maps.has_connection(&flow.connection(Direction::Egress, 0), to_nanoseconds(flow.time))
+    {
+        // tc gets the same error.
+        let _ = track_request(flow, identities[1], backend.has_dsr());
+    }
+    0
+}
+
+/// Tracks and changes the packet. Returns the action.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
+    // SAFETY: null or valid (see `tables`), and not aliased.
+    let Some(passage) = (unsafe { passage.as_mut() }) else { return XDP_PASS.into() };
+    let [client, backend] = passage.identities;
+    let Ok(status) = track_request(&passage.flow, backend, passage.backend.has_dsr()) else {
+        return XDP_PASS.into();
+    };
+    if !passage.backend.has_dsr() {
+        let Ok(Translation::To(source)) =
+            masquerade_source(&mut passage.flow, masquerading(ctx, passage.node))
+        else {
+            return XDP_PASS.into();
+        };
+        (passage.flow.source, passage.flow.source_port) = (source.address, source.port);
+    }
+    let len = frame_len(ctx);
+    let point =
+        if passage.tunnel.destination.is_none() { TracePoint::ToNetwork } else { TracePoint::ToOverlay };
+    trace_xdp(ctx, &passage.flow, point, (client, backend), status);
+    if rewrite_packet(ctx, passage) == 0 || add_headers(ctx, passage) == 0 {
+        return drop_packet(&XdpContext::new(ctx), &passage.flow, Reason::WRITE_FAILED).into();
+    }
+    count(Reason::FORWARDED, Direction::Egress, len);
+    count(Reason::ACCELERATED, Direction::Egress, len);
+    XDP_TX.into()
+}
+
+/// Changes the IP packet. Returns 0 if that fails.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn rewrite_packet(ctx: *mut xdp_md, passage: *const Passage) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(Passage { flow, backend, .. }) = (unsafe { passage.as_ref() }) else { return 0 };
+    let mut packet = Linear::of_xdp(&XdpContext::new(ctx));
+    let written = if backend.has_dsr() {
+        decrement_ttl(&mut packet, flow.version)
+    } else {
+        translate(&mut packet, flow)
+    };
+    written.is_some().into()
+}
+
+/// Puts the packet into its tunnel, if it has one, and addresses it to the next hop. Returns 0 if that fails.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn add_headers(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
+    // SAFETY: null or valid (see `tables`), and not aliased.
+    let Some(Passage { flow, backend, tunnel, macs, .. }) = (unsafe { passage.as_mut() }) else { return 0 };
+    let packet = || Linear::of_xdp(&XdpContext::new(ctx));
+    if !tunnel.destination.is_none() {
+        (tunnel.vni, tunnel.inner_macs) =
+            if backend.has_dsr() { (identity::DSR, dsr::encode(backend)) } else { (identity::WORLD, [0; 3]) };
+        let hash = Hash::new().address(&flow.source).ports(flow.source_port, flow.destination_port);
+        (tunnel.hash, tunnel.port) = ((hash.end() >> 32) as u16, overlay_port() as u16);
+        // SAFETY: the helpers take nothing, or the context and a number.
+        let is_longer = unsafe {
+            tunnel.identification = bpf_get_prandom_u32() as u16;
+            bpf_xdp_adjust_head(ctx, -(tunnel.overhead() as i32)) == 0
+        };
+        if !is_longer || tunnel.write(&mut packet(), is_geneve()).is_none() {
+            return 0;
+        }
+    }
+    packet().set_words(0, *macs).is_some().into()
+}

@@ -1,0 +1,41 @@
+//! The maps of the prefilter, and of the addresses where tunnels start.
+
+use aya_ebpf::{
+    bindings::BPF_F_NO_PREALLOC,
+    btf_maps::{Array, HashMap, LpmTrie, lpm_trie::Key},
+    macros::btf_map,
+};
+use landbridge_bpf_maps::{
+    Address, DSR_SENDERS_LEN, PREFILTER_LEN, PrefilterKey, TUNNEL_SOURCES_LEN, VersionedAddress,
+};
+use landbridge_bpf_verdict::Flow;
+
+#[btf_map]
+static PREFILTER: LpmTrie<VersionedAddress, u8, { PREFILTER_LEN as usize }> = LpmTrie::new();
+#[btf_map]
+static DSR_SENDERS: HashMap<Address, u8, { DSR_SENDERS_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> =
+    HashMap::new();
+#[btf_map]
+static TUNNEL_SOURCES: Array<Address, { TUNNEL_SOURCES_LEN as usize }> = Array::new();
+
+/// Returns 1 if a prefilter has the source of a packet. The parser need not have come further than its IP header.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_prefiltered(flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let source = VersionedAddress { version: flow.version.into(), address: flow.source };
+    PREFILTER.get(&Key::new(PrefilterKey::VERSION_BITS + 128, source)).is_some().into()
+}
+
+/// Whether the node at this underlay address may forward clients for direct server return.
+#[inline(always)]
+pub fn is_dsr_sender(node: &Address) -> bool {
+    DSR_SENDERS.get_ptr(node).is_some()
+}
+
+/// Returns the address of this node for a tunnel to `destination`.
+#[inline(always)]
+pub fn tunnel_source(destination: &Address) -> Option<Address> {
+    TUNNEL_SOURCES.get(u32::from(!destination.is_ipv4())).copied().filter(|source| !source.is_none())
+}

@@ -1,0 +1,114 @@
+//! Direct server return: the node of the backend replies to the client, with the address of the service.
+//!
+//! ```text
+//!  client ─► first node ═ tunnel ═► node of the backend ─► pod
+//!     ▲      selects the backend    translates              │
+//!     └──────────────────────────── translates back ◄───────┘
+//! ```
+//!
+//! The first node does not change the packet. It names the backend in the two MAC addresses inside of the tunnel, which nothing
+//! else uses, and sets the VNI to [`identity::DSR`]:
+//!
+//! ```text
+//!  02 A A A A A   02 A A A P P      A: the last eight bytes of the address, P: the port
+//! ```
+//!
+//! - Each packet has all that the second node needs. So any first node may forward any packet of a connection.
+//! - A packet needs no more room than in any tunnel.
+//! - The last eight bytes of an address are enough, because the pods of a node share the first eight with their gateway.
+//! - Only the tunnels of known nodes count. Nothing that a client can put into its own packet has a meaning.
+
+use landbridge_bpf_maps::{Address, IpcacheEntry, NodeNumber, ServiceFlow, identity};
+
+/// The first byte of a MAC address that is neither multicast nor assigned by a vendor.
+const LOCAL_MAC: u8 = 2;
+
+/// Whether an address with this entry belongs to no cluster. Only such clients get direct replies: the others have tunnels
+/// and identities.
+#[inline(always)]
+#[must_use]
+pub fn is_outsider(client: IpcacheEntry) -> bool {
+    client.node == NodeNumber::NONE
+        && (client.identity == identity::WORLD || client.identity >= identity::FIRST_LOCAL)
+}
+
+/// Returns the first 12 bytes of a frame for a backend.
+#[inline(always)]
+#[must_use]
+#[expect(clippy::many_single_char_names, reason = "they are the bytes, in their order")]
+pub const fn encode(backend: &ServiceFlow) -> [u32; 3] {
+    let [_, _, high, low] = backend.address.words();
+    let ([a, b, c, d], [e, f, g, h], [i, j]) = (high.to_ne_bytes(), low.to_ne_bytes(), backend.port);
+    [
+        u32::from_ne_bytes([LOCAL_MAC, a, b, c]),
+        u32::from_ne_bytes([d, e, LOCAL_MAC, f]),
+        u32::from_ne_bytes([g, h, i, j]),
+    ]
+}
+
+/// Returns the address and the port that [`encode`] has written. `gateway` is that of this node's pods, in the IP version of the
+/// packet.
+#[inline(always)]
+#[must_use]
+#[expect(clippy::many_single_char_names, reason = "they are the bytes, in their order")]
+pub const fn decode(macs: [u32; 3], gateway: &Address) -> (Address, [u8; 2]) {
+    let ([_, a, b, c], [d, e, _, f], [g, h, i, j]) =
+        (macs[0].to_ne_bytes(), macs[1].to_ne_bytes(), macs[2].to_ne_bytes());
+    let [first, second, ..] = gateway.words();
+    let words = [first, second, u32::from_ne_bytes([a, b, c, d]), u32::from_ne_bytes([e, f, g, h])];
+    (Address::from_words(words), [i, j])
+}
+
+/// Returns a TCP option with a smaller maximum segment size, if `option` announces one that does not fit into `mtu`.
+///
+/// With direct routing, pods have the MTU of the network, but the requests of these clients take a tunnel. Many firewalls would
+/// drop the ICMP error that says so.
+#[inline(always)]
+#[must_use]
+pub fn clamp_segment_size(option: u32, mtu: u32, version: u8) -> Option<u32> {
+    const TCP_LEN: u32 = 20;
+    let [2, 4, high, low] = option.to_ne_bytes() else { return None };
+    let ip_len = if version == 4 { 20 } else { 40 };
+    let largest = u16::try_from(mtu.checked_sub(ip_len + TCP_LEN)?).ok()?;
+    let [a, b] = largest.to_be_bytes();
+    (u16::from_be_bytes([high, low]) > largest).then_some(u32::from_ne_bytes([2, 4, a, b]))
+}
+
+#[cfg(test)]
+mod tests {
+    use core::net::IpAddr;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_backend_is_found_again(address: IpAddr, port: [u8; 2]) {
+            let address = Address::from(address);
+            let [first, second, third, _] = address.words();
+            let gateway = Address::from_words([first, second, if address.is_ipv4() { third } else { 0 }, 1]);
+            let macs = encode(&ServiceFlow { address, port, ..ServiceFlow::default() });
+            prop_assert_eq!(decode(macs, &gateway), (address, port));
+            // VXLAN drops frames from a multicast address, or learns nothing about them.
+            prop_assert_eq!([macs[0].to_ne_bytes()[0], macs[1].to_ne_bytes()[2]], [LOCAL_MAC; 2]);
+        }
+    }
+
+    #[test]
+    fn only_clients_outside_of_all_clusters_get_direct_replies() {
+        let is = |identity, node| is_outsider(IpcacheEntry { identity, node: NodeNumber(node) });
+        assert!(is(identity::WORLD, 0) && is(identity::FIRST_LOCAL + 3, 0));
+        assert!(!is(identity::HOST, 0) && !is(identity::REMOTE_NODE, 0) && !is(70_000, 0) && !is(70_000, 1));
+    }
+
+    #[test]
+    fn only_large_segments_are_clamped() {
+        let option = |size: u16| u32::from_ne_bytes([2, 4, size.to_be_bytes()[0], size.to_be_bytes()[1]]);
+        assert_eq!(clamp_segment_size(option(1460), 1450, 4), Some(option(1410)));
+        assert_eq!(clamp_segment_size(option(1440), 1450, 6), Some(option(1390)));
+        assert_eq!(clamp_segment_size(option(1410), 1450, 4), None);
+        assert_eq!(clamp_segment_size(u32::from_ne_bytes([1, 1, 8, 10]), 1450, 4), None);
+        assert_eq!(clamp_segment_size(option(1460), 0, 4), None);
+    }
+}

@@ -1,0 +1,1 @@
+../../crds/landbridge.io_prefilters.yaml

@@ -1,0 +1,23 @@
+//! Sources that nodes drop at their uplinks.
+
+use serde::{Deserialize, Serialize};
+
+use crate::landbridge::{LandbridgeRecord, key};
+use crate::{Area, IpPrefix, LandbridgeKey, ObjectName};
+
+/// The CIDRs of one `Prefilter` object.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrefilterRecord {
+    pub cidrs: Vec<IpPrefix>,
+}
+
+impl LandbridgeRecord for PrefilterRecord {}
+
+impl PrefilterRecord {
+    /// So many of the longest CIDRs fit into a record, and into an object of Kubernetes.
+    pub const MAX_CIDRS: usize = 20_000;
+
+    pub fn key(name: &ObjectName) -> LandbridgeKey {
+        key(Area::Local, &["prefilters", name.as_str()])
+    }
+}
