@@ -44,6 +44,8 @@ pub enum PodNetwork {
     Landbridge,
     /// Landbridge with direct routing in place of tunnels.
     DirectLandbridge,
+    /// Landbridge with XDP and direct server return.
+    EdgeLandbridge,
     /// kube-proxy, the reference CNI plugins and a route to each other node, to compare Landbridge with.
     Reference,
     /// Likewise with the plugin `ptp` in place of `bridge`, as on GKE.
@@ -54,7 +56,7 @@ pub enum PodNetwork {
 
 impl PodNetwork {
     const fn is_landbridge(self) -> bool {
-        matches!(self, Self::Landbridge | Self::DirectLandbridge)
+        matches!(self, Self::Landbridge | Self::DirectLandbridge | Self::EdgeLandbridge)
     }
 }
 
@@ -98,6 +100,9 @@ impl Kubernetes {
         if network.is_landbridge() {
             this.start_landbridge(landbridge, spec.number)?;
         }
+        if network == PodNetwork::EdgeLandbridge {
+            lab.allow_xdp(cluster)?;
+        }
         let config = NodeConfig {
             lab: lab.spec().name.clone(),
             landbridge: landbridge.clone(),
@@ -108,13 +113,17 @@ impl Kubernetes {
         for number in 2..=spec.nodes {
             let mut node = Node::install(host(number)?, config.clone())?;
             if network.is_landbridge() {
-                let routing = if network == PodNetwork::DirectLandbridge { "direct" } else { "overlay" };
+                let settings: &[_] = match network {
+                    PodNetwork::DirectLandbridge => &[("ROUTING", "direct")],
+                    PodNetwork::EdgeLandbridge => &[("ACCELERATION", "native"), ("FORWARDING_MODE", "dsr")],
+                    _ => &[],
+                };
                 node.install_agent(
                     cluster,
                     spec.number,
                     &this.store_url(),
                     &this.landbridge_data(),
-                    routing,
+                    settings,
                 )?;
             }
             this.nodes.push(node);

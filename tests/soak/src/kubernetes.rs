@@ -61,6 +61,9 @@ pub(crate) struct Args {
     /// Test kube-proxy and the reference CNI plugins instead of Landbridge, to compare
     #[arg(long)]
     reference: bool,
+    /// Give the nodes XDP and direct server return
+    #[arg(long, conflicts_with = "reference")]
+    edge: bool,
     /// More options of ginkgo, such as --label-filter or --dry-run
     #[arg(last = true, value_name = "OPTIONS")]
     ginkgo: Vec<String>,
@@ -84,7 +87,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     println!("starting Kubernetes, which takes about a minute");
     let spec = LabSpec::new(LabName::unique("e2e")?).with_clusters(1, args.nodes + 1, 0);
     let lab = Lab::start(spec.with_pods(PodWiring::Unwired))?;
-    let network = if args.reference { PodNetwork::Reference } else { PodNetwork::Landbridge };
+    let network = match (args.reference, args.edge) {
+        (true, _) => PodNetwork::Reference,
+        (_, true) => PodNetwork::EdgeLandbridge,
+        _ => PodNetwork::Landbridge,
+    };
     let cluster = Kubernetes::start(&lab, "a", &Programs::beside_this()?, &kubernetes, network)?;
     let folder = cluster.control_plane().data_folder()?.join("e2e");
     fs::create_dir(&folder).with_context(|| format!("cannot create {}", folder.display()))?;

@@ -82,7 +82,7 @@ impl Node {
         cluster_id: u8,
         store: &str,
         apiserver_data: &Path,
-        routing: &str,
+        more_settings: &[(&str, &str)],
     ) -> Result<(), DeploymentError> {
         let plugin = self.folder.join("opt/cni/bin/landbridge-cni");
         fs::copy(self.config.landbridge.cni(), &plugin).map_err(DeploymentError::file("write", &plugin))?;
@@ -100,12 +100,11 @@ impl Node {
             ("TLS_CERT", "/opt/etc/certificates/client.crt"),
             ("TLS_KEY", "/opt/etc/certificates/client.key"),
             ("UPLINK", "eth0"),
-            ("ROUTING", routing),
             // As in the Helm chart.
             ("KUBE_PROXY_PORTS", "true"),
         ];
         let variable = |(name, value): (&str, &str)| (format!("LANDBRIDGE_AGENT_{name}"), value.to_owned());
-        self.agent = settings.map(variable).to_vec();
+        self.agent = settings.iter().chain(more_settings).copied().map(variable).collect();
         Ok(())
     }
 
