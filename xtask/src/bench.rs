@@ -21,7 +21,7 @@ const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
 /// A commit without second tries and outlier detection.
 const BEFORE_SECOND_TRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
 
-/// Run a benchmark: apply, cilium, kvstore, datapath, datapath-programs, dns, encryption, failover, flows, kubernetes, proxy, source, mesh or lab
+/// Run a benchmark: apply, cilium, kvstore, datapath, datapath-programs, dns, edge, encryption, failover, flows, kubernetes, proxy, source, mesh or lab
 ///
 /// Compares Landbridge with other software in the same run. `cargo xtask setup --full` installs that
 /// software.

@@ -8,6 +8,7 @@
 //! Client and server share one CPU. The results are medians of all repeats. Policy and connection tracking of
 //! Landbridge are on. Contenders take turns, so that changes of the machine's speed affect all.
 
+pub(crate) mod edge;
 mod full_tables;
 mod kube_proxy;
 pub(crate) mod load;

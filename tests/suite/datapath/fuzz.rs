@@ -86,10 +86,11 @@ fn random_packets_match_the_model() {
         [released, trial, direct].map(|plan| run(&plan).unwrap_or_else(|difference| panic!("{difference}")));
     let (endings, steps): (Vec<Endings>, Vec<Steps>) = runs.into_iter().unzip();
     let ran: u64 = endings.iter().flat_map(BTreeMap::values).sum();
-    // Copies of fragments need a real interface, see `fragments`. So does the proxy, see `dns_policies`.
+    // Copies of fragments need a real interface, see `fragments`. So does the proxy, see `dns_policies`. Direct server
+    // return needs two nodes, see `xdp` and `edge`.
     for step in Step::ALL
         .into_iter()
-        .filter(|step| ![Step::HeldFragment, Step::ToProxy, Step::FromProxy].contains(step))
+        .filter(|step| ![Step::HeldFragment, Step::ToProxy, Step::FromProxy, Step::DsrArrival].contains(step))
     {
         let times: u64 = steps.iter().filter_map(|steps| steps.get(&step)).sum();
         println!("{} took {times} packets", step.program());

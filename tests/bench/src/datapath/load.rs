@@ -72,6 +72,8 @@ pub(crate) struct LoadResult {
     pub(crate) rate: f64,
     /// The median time of an operation, in microseconds.
     pub(crate) p50: f64,
+    pub(crate) p95: f64,
+    pub(crate) p99: f64,
     /// The number of failed operations.
     pub(crate) errors: u64,
 }
@@ -114,7 +116,7 @@ pub(crate) fn client(host: &Host, mode: Mode, to: SocketAddr, time: Duration) ->
 }
 
 /// Pins the process to the last CPU.
-fn pin() -> Result<()> {
+pub(super) fn pin() -> Result<()> {
     let last = std::thread::available_parallelism().context("cannot count the CPUs")?.get() - 1;
     let mut set = CpuSet::new();
     set.set(last);
@@ -257,9 +259,9 @@ fn drive(mode: Mode, to: SocketAddr, time: Duration) -> Result<LoadResult> {
     }
     let seconds = start.elapsed().as_secs_f64();
     #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
-    let (count, p50) = (
+    let (count, [p50, p95, p99]) = (
         if mode == Mode::Bulk { bytes as f64 } else { times.len() as f64 },
-        times.value_at_quantile(0.5) as f64 / 1e3,
+        [0.5, 0.95, 0.99].map(|quantile| times.value_at_quantile(quantile) as f64 / 1e3),
     );
-    Ok(LoadResult { rate: count / seconds, p50, errors })
+    Ok(LoadResult { rate: count / seconds, p50, p95, p99, errors })
 }

@@ -18,11 +18,11 @@ pub(super) const OVERLAY: &str = "lb_vxlan";
 const POD_MTU: u32 = 1450;
 /// The cluster ID starts at this bit of an identity.
 const SHIFT: u32 = 16;
-const BACKEND_PORTS: [u16; 3] = [8080, 8081, 8082];
+pub(super) const BACKEND_PORTS: [u16; 3] = [8080, 8081, 8082];
 const TCP: u8 = 6;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of the other node in the maps of each node.
-const PEER: NodeNumber = NodeNumber(1);
+pub(super) const PEER: NodeNumber = NodeNumber(1);
 
 /// A lab with one cluster and plain routing between its pods.
 pub(super) struct Network {
@@ -100,6 +100,8 @@ pub(super) fn v4(addresses: [IpAddr; 2]) -> Ipv4Addr {
 pub(super) enum Routing {
     Overlay,
     Direct,
+    /// Tunnels, and XDP at the uplink.
+    OverlayWithXdp,
 }
 
 /// Loads the datapath on a node with the default settings of the agent. Enforces policy for all pods, in both
@@ -126,7 +128,12 @@ pub(super) fn load_datapath(
         cluster: 1,
         cluster_shift: SHIFT,
         uplinks: Uplink { masquerade: v4(addresses.underlay()).into(), ..Uplink::NONE }.alone(),
-        flags: NodeConfig::MASQUERADE | if routing == Routing::Direct { NodeConfig::DIRECT } else { 0 },
+        flags: NodeConfig::MASQUERADE
+            | match routing {
+                Routing::Overlay => 0,
+                Routing::Direct => NodeConfig::DIRECT,
+                Routing::OverlayWithXdp => NodeConfig::XDP,
+            },
         ..NodeConfig::default()
     };
     let options = DatapathOptions {
@@ -203,7 +210,7 @@ fn pod_identity(node: u8, pod: u8) -> u32 {
 }
 
 /// Returns the index and the MAC address of an interface.
-fn link(host: &Host, interface: &str) -> Result<(u32, [u8; 6])> {
+pub(super) fn link(host: &Host, interface: &str) -> Result<(u32, [u8; 6])> {
     let output = host.run("ip", ["-o", "link", "show", "dev", interface])?;
     let text = String::from_utf8(output.stdout).context("ip(8) prints text")?;
     let index = text.split(':').next().and_then(|index| index.trim().parse().ok());

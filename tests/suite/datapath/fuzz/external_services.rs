@@ -139,6 +139,7 @@ impl Model {
         error: IcmpError,
         reason: Reason,
     ) -> Result<(), Dropped> {
+        self.step(Step::ExternalError);
         if self.drop_with_error_from(out, flow, flow.destination, error, (reason, IN)) {
             self.send_towards(out, self.ipcache_entry(&flow.source).node)?;
         }
