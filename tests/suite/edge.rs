@@ -111,7 +111,9 @@ impl Edge {
                     found.iter().map(|(pod, (is_direct, _))| (pod.as_str(), *is_direct)).collect();
                 if now == expected { Ok(()) } else { Err(format!("{now:?}")) }
             });
-            found.values_mut().for_each(|(_, stream)| exchange(stream, 100_000));
+            for (_, stream) in found.values_mut() {
+                exchange(stream, 100_000);
+            }
         }
     }
 
@@ -268,7 +270,9 @@ fn connections_survive_their_first_node(edge: &mut Edge) {
             }
             event();
         });
-        streams.iter_mut().for_each(|stream| exchange(stream, 1_000));
+        for stream in &mut streams {
+            exchange(stream, 1_000);
+        }
     };
     // XDP and tc take turns at a3.
     for acceleration in ["disabled", "native"] {

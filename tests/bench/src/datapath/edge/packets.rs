@@ -26,7 +26,7 @@ const ACK: u8 = 16;
 struct Contender {
     cluster: Cluster,
     mac: [u8; 6],
-    _program: Option<Trial>,
+    _program: Option<Box<Trial>>,
 }
 
 impl Contender {
@@ -38,7 +38,7 @@ impl Contender {
             sizes.set("connections", 64)?;
             let mut trial = Trial::load(Build::Trial(None), NodeConfig::default(), &sizes)?;
             node.inside(|| trial.attach_xdp(name, "eth0"))??;
-            anyhow::Ok(trial)
+            anyhow::Ok(Box::new(trial))
         };
         let program = program.map(attach).transpose()?;
         cluster.network.lab.allow_xdp("a")?;
