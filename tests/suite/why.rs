@@ -125,7 +125,7 @@ fn names_that_do_not_exist_are_obstacles(mesh: &Mesh) {
     }
     for (sides, expected) in [
         ([CLIENT_A, "b/shop/web-b1"], "name the port"),
-        (["10.1.1.1", VAULT], "the client is a pod"),
+        (["example.com", VAULT], "the client is a pod"),
         (["shop/client-a1", VAULT], "name the cluster of shop/client-a1"),
     ] {
         let (code, text) = why(mesh, sides, &[]);
