@@ -76,6 +76,8 @@ pub(super) fn take_effect(lab: &Lab, cluster: &Kubernetes) {
     cluster.wait_for("condition=Ready", &["pod/client", "pod/server"]).unwrap();
     traffic_between_nodes_is_encrypted(lab, cluster);
     let peer = peer::connect(lab, cluster);
+    // The kubelet has backed off from the volumes of this pod while the node had no network, for up to two minutes.
+    kubectl(cluster, "rollout status deployment/coredns --namespace=kube-system --timeout=5m");
     assert!(clusterctl(cluster, "connectivity test a").unwrap().contains("encryption"));
     agents_follow_the_peer_without_apiservers(cluster, &peer);
 }
