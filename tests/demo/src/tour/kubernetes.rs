@@ -108,7 +108,14 @@ impl Tour {
             cluster.apply(&SHOP.replace("CLUSTER", cluster.cluster()))?;
             cluster.kubectl(&["rollout", "status", "daemonset/web", "daemonset/client", "--timeout=5m"])?;
             // Its pod is older than the network, and the kubelet backs off from such a pod for up to two minutes.
-            cluster.kubectl(&["rollout", "status", "deployment/coredns", "-n", "kube-system", "--timeout=5m"])?;
+            cluster.kubectl(&[
+                "rollout",
+                "status",
+                "deployment/coredns",
+                "-n",
+                "kube-system",
+                "--timeout=5m",
+            ])?;
         }
         self.clusterctl(&["connect", "a", "b", "--timeout", "2m"])?;
         self.a.wait_for("condition=Ready", &["meshpeer/b"])?;
