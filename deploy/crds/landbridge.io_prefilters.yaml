@@ -13,7 +13,7 @@ spec:
   - name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Sources whose packets all nodes drop at their uplinks.
+        description: All nodes drop packets from these CIDRs at their uplinks.
         properties:
           spec:
             description: The sources to drop.

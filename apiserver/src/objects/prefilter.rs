@@ -1,4 +1,4 @@
-//! `Prefilter`: CIDRs whose packets the nodes drop at their uplinks.
+//! `Prefilter`: a list of CIDRs. The nodes drop packets from them at their uplinks.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::CustomResource;
@@ -23,7 +23,7 @@ pub struct Prefilter {
     version = "v1alpha1",
     kind = "Prefilter",
     root = "PrefilterObject",
-    doc = "Sources whose packets all nodes drop at their uplinks."
+    doc = "All nodes drop packets from these CIDRs at their uplinks."
 )]
 #[serde(deny_unknown_fields)]
 struct PrefilterSpec {

@@ -22,7 +22,7 @@ pub struct VersionedAddress {
     pub address: Address,
 }
 
-/// Sources whose packets are dropped at the uplinks. Key of the `PREFILTER` map, a `BPF_MAP_TYPE_LPM_TRIE`.
+/// A source CIDR that the uplinks drop. Key of the `PREFILTER` map, a `BPF_MAP_TYPE_LPM_TRIE`.
 ///
 /// The values of the map have no meaning.
 #[repr(C)]
@@ -45,7 +45,7 @@ impl PrefilterKey {
     }
 }
 
-/// The rate of a pod. Value of the `PACING` map, a `BPF_MAP_TYPE_HASH`, whose key is the index of the pod's interface.
+/// The rate of a pod. Value of the `PACING` map, a `BPF_MAP_TYPE_HASH`. The key is the pod's interface index.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pacing {

@@ -94,7 +94,7 @@ impl NodeConfig {
     /// Another CNI has the addresses and routes of pods. The network stack forwards all their packets to and from the uplinks,
     /// which have no programs. Needs [`NodeConfig::DIRECT`].
     pub const CHAINED: u32 = 32;
-    /// The programs for XDP are loaded, and attached to the uplinks whose drivers allow that.
+    /// The XDP programs are loaded. They run on each uplink that supports native XDP.
     pub const XDP: u32 = 64;
     /// The tunnel interface speaks Geneve, not VXLAN. Only XDP has to know.
     pub const GENEVE: u32 = 128;

@@ -59,7 +59,7 @@ pub(crate) const LIFETIME_TCP_CLOSED: u32 = coarse_seconds(10);
 const LIFETIME_OTHER: u32 = coarse_seconds(60);
 /// Seven heartbeats, as in Linux (`nf_conntrack_sctp_timeout_established`).
 const LIFETIME_SCTP: u32 = coarse_seconds(210);
-/// For TCP whose replies take another way, as in IPVS. Nothing proves that such a client exists, so a flood of them must not
+/// For TCP with direct server return, as in IPVS. This node sees no replies, so the client may be spoofed. A flood must not
 /// outlast the other idle connections.
 const LIFETIME_ONE_WAY: u32 = coarse_seconds(900);
 /// Stands for such connections in [`Lifetimes::of`]. IANA has reserved the number.

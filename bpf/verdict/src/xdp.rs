@@ -1,6 +1,6 @@
 //! Headers for packets that XDP forwards. There, the kernel has neither helpers for checksums nor tunnel interfaces.
 //!
-//! XDP takes only [plain](plain_len) packets, whose fields have fixed places. All others go on to tc.
+//! XDP takes only [plain](plain_len) packets: their fields have fixed offsets. All others go on to tc.
 
 #![expect(clippy::cast_possible_truncation, reason = "headers have a few bytes")]
 

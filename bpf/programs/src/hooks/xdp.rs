@@ -1,4 +1,4 @@
-//! The program in the driver of an uplink: the prefilter, and services whose backend is on another node.
+//! The XDP program of an uplink. It applies the prefilter, and forwards service traffic to backends on other nodes.
 //!
 //! ```text
 //!  packet ─► prefilter ─► select the backend ─► route ─► track, masquerade ─► new headers ─► back out
@@ -147,7 +147,7 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     } else if backend.has_dsr()
         || receiver.node == NodeNumber::NONE && receiver.identity != identity::REMOTE_NODE
     {
-        // This node, or a server whose entry in the neighbour table nothing else would keep fresh.
+        // The backend is on this node or outside the mesh. XDP would let the neighbour entry of an outside server expire.
         return 0;
     } else {
         tunnel.source = masquerading(ctx, receiver.node).address(flow.version);

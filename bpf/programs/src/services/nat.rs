@@ -201,7 +201,7 @@ fn store_if_new(
     }
 }
 
-/// Tracks a packet of an external client, whose destination has become the backend with the identity `backend`. See
+/// Tracks a packet of an external client after DNAT. `backend` is the identity of its new destination. See
 /// [`service_nat::track_request`].
 ///
 /// # Errors
