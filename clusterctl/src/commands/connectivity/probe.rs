@@ -24,6 +24,8 @@ pub(super) const GUARDED_PORT: u16 = 8081;
 /// New pods, services and policies have this long to reach all nodes.
 const PATIENCE: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest time for a stream that makes progress. All streams of a test share the link between two clusters.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(250);
 /// After its first success, a probe has to succeed this often in a row. Otherwise its retries would hide loss.
 const REPEATS: usize = 3;
@@ -117,7 +119,9 @@ impl Probe {
                 ensure!(in_time(greet(*to)).await.is_err(), "the connection was accepted");
                 Ok(())
             }
-            Self::Stream { to } => in_time(echo_stream(*to)).await,
+            Self::Stream { to } => timeout(STREAM_TIMEOUT, echo_stream(*to)).await.with_context(|| {
+                format!("{STREAM_LEN} bytes take more than {} s", STREAM_TIMEOUT.as_secs())
+            })?,
             Self::Datagram { to } => in_time(echo_datagram(*to)).await,
             Self::Resolve { name, addresses } => {
                 let found = in_time(async { Ok(lookup_host((name.as_str(), 0)).await?) }).await?;
@@ -146,9 +150,18 @@ fn payload(len: usize) -> Vec<u8> {
 }
 
 async fn echo_stream(to: SocketAddr) -> anyhow::Result<()> {
-    let (mut reader, mut writer) = tokio::io::split(greet(to).await?.1);
-    let (sent, mut received) = (payload(STREAM_LEN), vec![0; STREAM_LEN]);
-    tokio::try_join!(writer.write_all(&sent), reader.read_exact(&mut received))?;
+    let (mut reader, mut writer) = tokio::io::split(in_time(greet(to)).await?.1);
+    let (sent, mut received) = (payload(STREAM_LEN), Vec::with_capacity(STREAM_LEN));
+    let receive = async {
+        while received.len() < STREAM_LEN {
+            ensure!(
+                in_time(async { Ok(reader.read_buf(&mut received).await?) }).await? > 0,
+                "the server has closed the connection"
+            );
+        }
+        Ok(())
+    };
+    tokio::try_join!(async { Ok(writer.write_all(&sent).await?) }, receive)?;
     ensure!(received == sent, "the data has changed");
     Ok(())
 }
@@ -190,10 +203,40 @@ pub(super) async fn serve(cluster: String) -> anyhow::Result<ExitCode> {
             }
         };
         let (Ok((mut stream, _)), greeting) = (accepted, format!("{cluster}\n")) else { continue };
-        clients.spawn(in_time(async move {
+        clients.spawn(timeout(STREAM_TIMEOUT, async move {
             let (mut reader, mut writer) = stream.split();
             writer.write_all(greeting.as_bytes()).await?;
-            Ok(copy(&mut reader, &mut writer).await?)
+            copy(&mut reader, &mut writer).await
         }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the result of a stream whose echo comes in three parts, with a pause before each.
+    async fn echo_with_pauses(pause: Duration) -> anyhow::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let probe = Probe::Stream { to: listener.local_addr()? };
+        let server = async {
+            let (mut stream, mut part) = (listener.accept().await?.0, vec![0; STREAM_LEN / 3]);
+            stream.write_all(b"a\n").await?;
+            for _ in 0..3 {
+                stream.read_exact(&mut part).await?;
+                sleep(pause).await;
+                stream.write_all(&part).await?;
+            }
+            Ok(())
+        };
+        tokio::try_join!(probe.attempt(), server).map(drop)
+    }
+
+    #[tokio::test]
+    async fn a_slow_link_passes_and_one_that_stalls_does_not() {
+        let (slow, stalled) =
+            tokio::join!(echo_with_pauses(TIMEOUT * 2 / 5), echo_with_pauses(STREAM_TIMEOUT));
+        slow.unwrap();
+        assert_eq!(stalled.unwrap_err().to_string(), "no answer within 3 s");
     }
 }
