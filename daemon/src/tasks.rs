@@ -50,14 +50,15 @@ impl Tasks {
         self.names.insert(id, name);
     }
 
-    /// Runs a task that can be dropped at any await point.
+    /// Runs a task that can be dropped at any await point. Its result no longer counts once the tasks have to end, because
+    /// it may have seen another one end first.
     pub fn spawn_cancellable(
         &mut self,
         name: &'static str,
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         let stop = self.stop.clone();
-        self.spawn(name, async move { stop.run_until_cancelled(task).await.unwrap_or(Ok(())) });
+        self.spawn(name, until_stopped(stop, task));
     }
 
     /// [`Tasks::spawn_cancellable`] on a thread of its own, for a task that may be busy for long.
@@ -69,7 +70,7 @@ impl Tasks {
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         let (stop, runtime) = (self.stop.clone(), Handle::current());
-        let run = move || runtime.block_on(stop.run_until_cancelled(task)).unwrap_or(Ok(()));
+        let run = move || runtime.block_on(until_stopped(stop, task));
         self.spawn(name, async move { spawn_blocking(run).await? });
     }
 
@@ -127,9 +128,29 @@ impl Tasks {
     }
 }
 
+async fn until_stopped(
+    stop: CancellationToken,
+    task: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    stop.run_until_cancelled(task).await.filter(|_| !stop.is_cancelled()).unwrap_or(Ok(()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_channel_that_closes_at_the_end_is_no_error() {
+        let mut tasks = Tasks::new();
+        let (stop, (started, has_started)) = (tasks.stop_token(), tokio::sync::oneshot::channel());
+        tasks.spawn_cancellable("reader", async move {
+            started.send(()).unwrap();
+            stop.cancelled().await;
+            bail!("channel closed")
+        });
+        has_started.await.unwrap();
+        tasks.shutdown().await.unwrap();
+    }
 
     #[tokio::test]
     async fn a_failed_task_ends_the_others_and_is_named() {
