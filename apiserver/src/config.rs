@@ -392,6 +392,17 @@ pub struct ServeArgs {
         help_heading = "Files and ports"
     )]
     pub status_address: Vec<SocketAddr>,
+    /// Keep working for this time after a signal
+    ///
+    /// A drain evicts the apiserver together with other pods. With a delay, it still publishes that they leave their services.
+    #[arg(
+        long,
+        env = "LANDBRIDGE_APISERVER_SHUTDOWN_DELAY",
+        value_name = "DURATION",
+        default_value = "0s",
+        help_heading = "Files and ports"
+    )]
+    pub shutdown_delay: humantime::Duration,
 }
 
 const SERVE_EXAMPLE: &str = "\
@@ -742,6 +753,7 @@ mod tests {
             hubble_relay_listen: None,
             join_listen: None,
             status_address: vec!["127.0.0.1:0".parse().unwrap()],
+            shutdown_delay: Duration::ZERO.into(),
             pod_cidr: vec!["10.7.0.0/16".parse().unwrap()],
             service_cidr: vec!["10.96.0.0/16".parse().unwrap()],
             identity_labels: vec!["app".to_owned()],

@@ -147,7 +147,7 @@ fn main() -> ExitCode {
 async fn serve(args: ServeArgs) -> anyhow::Result<()> {
     // The store's limit of connections follows from the limit of open files.
     raise_open_files();
-    let config = Config::try_from(args)?;
+    let (delay, config) = (*args.shutdown_delay, Config::try_from(args)?);
     let signal = shutdown_signal()?;
     let shutdown = async {
         let signal = signal.await;
@@ -158,7 +158,11 @@ async fn serve(args: ServeArgs) -> anyhow::Result<()> {
         started = Apiserver::start(config) => started?,
         () = &mut shutdown => return Ok(()),
     };
-    apiserver.run_until(shutdown).await
+    let delayed = async {
+        shutdown.await;
+        tokio::time::sleep(delay).await;
+    };
+    apiserver.run_until(delayed).await
 }
 
 fn certificate(args: &CertificateArgs) -> anyhow::Result<()> {

@@ -132,7 +132,9 @@ pub(super) fn all_nodes_are_replaced(lab: &Lab, cluster: &mut Kubernetes) {
     is_served();
     let requests = load.requests().unwrap();
     println!("while all nodes were replaced: {requests}");
-    assert_eq!(requests.failed(), 0);
+    let failed = requests.iter().filter(|request| request.answer().is_none());
+    let times: Vec<_> = failed.map(|request| request.sent_at()).collect();
+    assert!(times.is_empty(), "requests failed at {times:?}\n{}", logs(cluster));
 
     // Two of three fail.
     let identities = || {

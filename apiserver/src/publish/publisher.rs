@@ -47,9 +47,6 @@ impl Default for Timing {
     }
 }
 
-/// Timeout for releasing the lock. If it is not released, its lease expires.
-const RELEASE_DEADLINE: Duration = Duration::from_secs(1);
-
 /// Publishes a cluster while this replica holds the lock.
 #[derive(Debug)]
 pub struct Publisher {
@@ -189,7 +186,7 @@ impl Publisher {
             self.fence.send_replace(None);
             self.state.send_modify(|state| (state.publishing, state.synced) = (false, false));
             if is_released {
-                release(lock).await;
+                release(lock, self.timing.lock_ttl).await;
                 // The other replica gets the lock first.
                 let is_available = async { self.is_source_available.wait_for(|is| *is).await.is_ok() };
                 let available = timeout(self.timing.objects_timeout, is_available);
@@ -229,8 +226,9 @@ impl Publisher {
     }
 }
 
-async fn release(lock: Lock) {
-    match timeout(RELEASE_DEADLINE, lock.release()).await {
+/// After `ttl`, the lease of the lock expires anyway.
+async fn release(lock: Lock, ttl: Duration) {
+    match timeout(ttl, lock.release()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => warn!(error = chain(&error), "cannot release the publisher lock"),
         Err(_) => warn!("timeout while releasing the publisher lock"),

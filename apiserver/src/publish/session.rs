@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::future::try_join_all;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::{ClientError, Creation, FeedEvent, KeyValue, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
@@ -110,15 +111,22 @@ impl<'a> Session<'a> {
         let (mut may_want_others, mut next_labels) = (false, tokio::time::Instant::now());
         let mut node_keys = self.client.feed(NodeKeys::prefix().as_str());
         let (mut has_new_keys, mut next_keys) = (false, tokio::time::Instant::now());
-        let (mut mesh, mut cilium) =
-            tokio::join!(PeerExports::open(self.client), CiliumWatch::open(self.client));
+        let first_heartbeat = async {
+            let lease = self.client.keep_lease(HEARTBEAT_TTL).await?;
+            self.write_heartbeat(&lease).await.map(|()| lease)
+        };
+        let problems = async { self.client.get(&problems_key()).await };
+        let (mut mesh, mut cilium, heartbeat, problems) = tokio::join!(
+            PeerExports::open(self.client),
+            CiliumWatch::open(self.client),
+            first_heartbeat,
+            problems
+        );
         let (mut has_mesh_changed, mut next_mesh) = (false, tokio::time::Instant::now());
-        let heartbeat = self.client.keep_lease(HEARTBEAT_TTL).await?;
-        self.write_heartbeat(&heartbeat).await?;
+        let heartbeat = heartbeat?;
         let published = PublishedNames::of(&self.facts.origin.keyspace, &found);
         let mut is_announced = false;
-        let mut shared_problems =
-            self.client.get(&problems_key()).await?.map(|found| found.value.to_vec()).unwrap_or_default();
+        let mut shared_problems = problems?.map(|found| found.value.to_vec()).unwrap_or_default();
         let mut earlier = Some((published, Brake::default()));
         drop(found);
         let mut resyncs = interval(self.timing.resync_interval);
@@ -261,15 +269,14 @@ impl<'a> Session<'a> {
     /// Reads all keys that the publisher owns.
     async fn read_store(&mut self) -> Result<Vec<KeyValue>, ClientError> {
         let own = publisher_keys(&self.facts.origin.keyspace);
-        let mut found = Vec::new();
-        for prefix in &own.prefixes {
-            let listing = self.client.list(prefix).await?;
-            self.revision = listing.revision;
-            found.extend(listing.key_values);
-        }
-        for key in &own.keys {
-            found.extend(self.client.get(key).await?);
-        }
+        // All at once: nothing is published meanwhile, and a busy store takes half a second for each request.
+        let (listings, single) = tokio::try_join!(
+            try_join_all(own.prefixes.iter().map(|prefix| self.client.list(prefix))),
+            try_join_all(own.keys.iter().map(|key| self.client.get(key))),
+        )?;
+        self.revision = listings.iter().map(|listing| listing.revision).max().unwrap_or(self.revision);
+        let listed = listings.into_iter().flat_map(|listing| listing.key_values);
+        let found: Vec<_> = listed.chain(single.into_iter().flatten()).collect();
         self.publication.replace_stored(found.iter().map(|found| (found.key.as_str(), &*found.value)));
         Ok(found)
     }

@@ -215,6 +215,8 @@ spec:
             - {name: LANDBRIDGE_APISERVER_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: LANDBRIDGE_APISERVER_NODE_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             - {name: LANDBRIDGE_APISERVER_CERTIFICATE_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:2390"}
+            # A drain evicts it together with backends of services. It publishes their end before another replica takes over.
+            - {name: LANDBRIDGE_APISERVER_SHUTDOWN_DELAY, value: 3s}
             - {name: LANDBRIDGE_APISERVER_ADMIN_PORT, value: "2392"}
             - {name: LANDBRIDGE_APISERVER_STATUS_ADDRESS, value: "{{ include "landbridge.anyAddress" . }}:9880"}
             {{- if .Values.hubble.relay.enabled }}

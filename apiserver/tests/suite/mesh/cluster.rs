@@ -65,6 +65,7 @@ impl Cluster {
             admin_port: None,
             hubble_relay_listen: None,
             join_listen: Some(format!("127.0.0.1:{}", unused_port()).parse().unwrap()),
+            shutdown_delay: Duration::ZERO.into(),
             status_address: vec!["127.0.0.1:0".parse().unwrap()],
             pod_cidr: vec![format!("10.{id}.0.0/16").parse().unwrap()],
             service_cidr: vec!["10.96.0.0/16".parse().unwrap()],
