@@ -126,7 +126,7 @@ impl Edge {
     /// Waits until the status of cluster a fulfils a condition.
     fn wait_for_status(&self, what: &str, condition: impl Fn(&Value) -> bool) {
         wait_until(what, || {
-            let status = self.mesh.status("a").unwrap();
+            let status = self.mesh.status("a").map_err(|error| format!("{error:#}"))?;
             if condition(&status) {
                 Ok(())
             } else {

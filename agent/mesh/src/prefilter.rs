@@ -60,7 +60,8 @@ impl Prefilter {
                 ));
             }
         }
-        keys.sort_unstable();
+        // Lists are often sorted already, and this sort only merges them then.
+        keys.sort();
         keys.dedup();
         (keys, problems)
     }

@@ -61,7 +61,12 @@ impl PrefilterWriter {
     async fn write(&mut self, desired: Vec<PrefilterKey>) -> Result<(), MapError> {
         let actual = self.actual.take().map_or_else(|| block_in_place(|| self.map.keys()), Ok)?;
         let only_in = |one: &[PrefilterKey], other: &[PrefilterKey]| -> Vec<_> {
-            block_in_place(|| one.iter().filter(|key| other.binary_search(key).is_err()).copied().collect())
+            let mut other = other.iter().peekable();
+            let is_missing = |key: &&PrefilterKey| {
+                while other.next_if(|next| next < key).is_some() {}
+                other.next_if_eq(key).is_none()
+            };
+            block_in_place(|| one.iter().filter(is_missing).copied().collect())
         };
         for keys in only_in(&actual, &desired).chunks(BATCH_LEN) {
             block_in_place(|| self.map.remove(keys))?;

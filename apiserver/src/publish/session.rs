@@ -15,8 +15,9 @@ use landbridge_kvstore_schema::{
     NumericIdentity, ObjectName, RecordName, WantedLabels, load_balancer_ips_prefix, node_port_prefix,
     pod_cidr_prefix, rfc3339, service_address_prefix,
 };
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
@@ -331,11 +332,13 @@ impl<'a> Session<'a> {
         self.allocations = allocations.clone();
         self.publication.set_objects(objects, allocations);
         self.allocate().await?;
-        for writes in self.publication.writes(now).filter(|writes| !writes.is_empty()) {
+        let mut batches = self.publication.writes(now).filter(|writes| !writes.is_empty());
+        while let Some(writes) = compute(|| batches.next()) {
             let count = writes.len();
             self.revision = self.client.apply(writes).await?;
             debug!(writes = count, revision = self.revision, "published");
         }
+        drop(batches);
 
         problems.extend(self.exhausted.iter().chain(&self.imports.problems).cloned());
         problems.extend(self.publication.problems().cloned());
@@ -407,6 +410,11 @@ impl<'a> Session<'a> {
             }
         }
     }
+}
+
+/// Runs work that may take a second. Other tasks leave the thread before, because those of Raft would miss their heartbeats.
+fn compute<T>(work: impl FnOnce() -> T) -> T {
+    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread { block_in_place(work) } else { work() }
 }
 
 /// Returns the rest of a valid key after `prefix`.
