@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use landbridge_demo::Load;
+use landbridge_demo::{Load, Request};
 use landbridge_lab::{Deployment, Kubernetes, Lab, WAIT_TIMEOUT, try_wait_until};
 use serde_json::{Value, json};
 
@@ -133,7 +133,7 @@ pub(super) fn all_nodes_are_replaced(lab: &Lab, cluster: &mut Kubernetes) {
     let requests = load.requests().unwrap();
     println!("while all nodes were replaced: {requests}");
     let failed = requests.iter().filter(|request| request.answer().is_none());
-    let times: Vec<_> = failed.map(|request| request.sent_at()).collect();
+    let times: Vec<_> = failed.map(Request::sent_at).collect();
     assert!(times.is_empty(), "requests failed at {times:?}\n{}", logs(cluster));
 
     // Two of three fail.

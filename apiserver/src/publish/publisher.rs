@@ -204,7 +204,7 @@ impl Publisher {
         let client = self.client.fenced(self.fence.subscribe());
         loop {
             let session = Session::new(&client, &mut self.objects, &self.facts, self.timing, &self.state);
-            let error = match session.run(&mut self.prune, &self.pass_seconds).await {
+            let error = match Box::pin(session.run(&mut self.prune, &self.pass_seconds)).await {
                 Ok(never) => match never {},
                 Err(ClientError::LockLost { .. }) => return,
                 Err(error) => error,
