@@ -33,6 +33,7 @@ use crate::policy::Policies;
 use crate::prefilter::PrefilterLists;
 use crate::records::Records;
 use crate::services::node_ports;
+use crate::services::per_request::{BalancedServices, balanced_frontends};
 use crate::services::reserved_ports::{PortSettings, ReservedPorts};
 use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
@@ -467,6 +468,23 @@ impl Mesh {
             (has_limit || ids.is_none_or(|ids| ids.contains(id))).then(|| (*id, parts.called(name, service)))
         });
         called.collect()
+    }
+
+    /// Returns the services whose requests the proxy balances. `actual` is the result of the last pass.
+    pub fn balanced_services(&self, actual: &MapContents) -> BalancedServices {
+        let (has_pods, is_in_mesh) = (!self.endpoints.is_empty(), self.is_in_mesh());
+        let services =
+            self.services.iter().filter(|(_, service)| has_pods && service.balance.per_request.is_some());
+        let services =
+            services.filter_map(|(name, service)| Some((*self.services_in_maps.ids().get(name)?, service)));
+        let frontends: BTreeMap<_, _> =
+            services.flat_map(|service| balanced_frontends(service, actual, &is_in_mesh)).collect();
+        if frontends.is_empty() {
+            return BalancedServices::default();
+        }
+        let [unreachable, lost] = [&self.reachability.unreachable, &self.reachability.lost]
+            .map(|nodes| nodes.iter().filter_map(|node| Some(self.numbers.get(node)?.0)).collect());
+        BalancedServices { frontends, unreachable, lost }
     }
 
     /// Returns the drains that `actual` reflects, if it is the result of the last pass and nothing has changed since.

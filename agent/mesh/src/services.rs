@@ -24,6 +24,7 @@ pub(crate) mod nearest_backends;
 pub(crate) mod node_ports;
 mod other_ports;
 pub(crate) mod outliers;
+pub(crate) mod per_request;
 pub(crate) mod reserved_ports;
 pub(crate) mod slow_start;
 pub(crate) mod stale_connections;
@@ -562,6 +563,7 @@ const fn settings_of(service: &LocalService, id: u32) -> ServiceSettings {
         // They depend on the frontend.
         tries: 0,
         timeout_shift: 0,
+        is_per_request: false,
         has_limit: service.balance.failover.passive_health.max_connections > 0,
     }
 }

@@ -1,10 +1,12 @@
 //! How agent and proxy talk: files and Unix sockets in a folder that only root can open.
 //!
-//! A request is one byte on a new connection. Both sides may be of different versions.
+//! A request is one byte on a new connection, and maybe a body of JSON. Both sides may be of different versions.
 
-use std::io::{self, IoSlice, IoSliceMut, Write as _};
+use std::fs::File;
+use std::io::{self, BufReader, IoSlice, IoSliceMut, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +28,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(2);
 /// Linux passes this many file descriptors in a message (`SCM_MAX_FD`).
 const MAX_FDS: usize = 253;
 const FDS_SPACE: usize = rustix::cmsg_space!(ScmRights(MAX_FDS));
-const MAX_REPLY_BYTES: u64 = 256 << 20;
+const MAX_BODY_BYTES: u64 = 256 << 20;
 
 /// The folder of the proxy.
 #[derive(Clone, Debug)]
@@ -41,6 +43,10 @@ pub enum Request {
     Events = b'E',
     /// All [addresses](crate::dns::LearnedAddress) that pods have learned.
     Names = b'N',
+    /// The [results](crate::streams::ResultCounts) of balanced requests since the last such request.
+    Results = b'R',
+    /// Its body has all [allowances](crate::streams::Allowance). It has no reply.
+    Allowances = b'A',
 }
 
 /// The content of [`Folder::rules`].
@@ -103,6 +109,11 @@ impl Folder {
         self.0.join("rules.json")
     }
 
+    /// The [`BalancedServices`](landbridge_agent_mesh::BalancedServices), as JSON. The agent replaces the file after the maps.
+    pub fn services(&self) -> PathBuf {
+        self.0.join("services.json")
+    }
+
     /// The names that a proxy leaves to its successor.
     pub(crate) fn names(&self) -> PathBuf {
         self.0.join("names.json")
@@ -123,9 +134,42 @@ impl Folder {
     pub async fn ask<T: DeserializeOwned>(&self, request: Request) -> io::Result<T> {
         let mut stream = tokio::net::UnixStream::connect(self.proxy_socket()).await?;
         stream.write_u8(request as u8).await?;
-        let mut reply = Vec::new();
-        stream.take(MAX_REPLY_BYTES).read_to_end(&mut reply).await?;
-        Ok(serde_json::from_slice(&reply)?)
+        read_body(&mut stream).await
+    }
+
+    /// Sends the proxy a request with a body. The caller limits the time.
+    ///
+    /// # Errors
+    /// If it does not run.
+    pub async fn tell(&self, request: Request, body: &(impl Serialize + Sync)) -> io::Result<()> {
+        let mut message = vec![request as u8];
+        serde_json::to_writer(&mut message, body)?;
+        tokio::net::UnixStream::connect(self.proxy_socket()).await?.write_all(&message).await
+    }
+}
+
+/// Reads JSON up to the end of a connection.
+pub(crate) async fn read_body<T: DeserializeOwned>(stream: &mut tokio::net::UnixStream) -> io::Result<T> {
+    let mut body = Vec::new();
+    stream.take(MAX_BODY_BYTES).read_to_end(&mut body).await?;
+    Ok(serde_json::from_slice(&body)?)
+}
+
+/// The version of a file that was read last. It has no name once the agent has replaced it.
+#[derive(Default)]
+pub(crate) struct FollowedFile(Option<File>);
+
+impl FollowedFile {
+    /// Returns the content of the file at `path`, if there is a new one.
+    pub(crate) fn changed<T: DeserializeOwned>(
+        &mut self,
+        path: impl FnOnce() -> PathBuf,
+    ) -> Option<serde_json::Result<T>> {
+        if self.0.as_ref().is_some_and(|file| file.metadata().is_ok_and(|file| file.nlink() > 0)) {
+            return None;
+        }
+        let file = self.0.insert(File::open(path()).ok()?);
+        Some(serde_json::from_reader(BufReader::new(file)))
     }
 }
 
@@ -133,7 +177,9 @@ impl Request {
     /// Waits for the request on a new connection. `None` if there is no known one.
     pub async fn read(stream: &mut tokio::net::UnixStream) -> Option<Self> {
         let byte = tokio::time::timeout(TIMEOUT, stream.read_u8()).await.ok()?.ok()?;
-        [Self::Handover, Self::Events, Self::Names].into_iter().find(|request| *request as u8 == byte)
+        [Self::Handover, Self::Events, Self::Names, Self::Results, Self::Allowances]
+            .into_iter()
+            .find(|request| *request as u8 == byte)
     }
 }
 

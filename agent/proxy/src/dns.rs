@@ -17,10 +17,8 @@ pub(crate) mod udp;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::BufReader;
+use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -36,7 +34,7 @@ pub use names::LearnedAddress;
 use self::message::Failure;
 use self::names::{AddressMap, Names};
 use self::rules::RuleSet;
-use crate::control::Folder;
+use crate::control::{Folder, FollowedFile};
 use crate::rules::{Rules, Verdict};
 use crate::sockets::Intercepted;
 
@@ -97,8 +95,7 @@ struct State {
     rules: Arc<Rules>,
     /// By the ID of their rule set.
     selectors: BTreeMap<u32, RuleSet>,
-    /// The file that `rules` are from. It has no name once the agent has replaced it.
-    rules_file: Option<File>,
+    rules_file: FollowedFile,
     names: Names,
     next_cleanup: Instant,
     /// Whether `names` differs from its file.
@@ -117,7 +114,7 @@ impl DnsProxy {
             maps,
             rules: Arc::default(),
             selectors: BTreeMap::new(),
-            rules_file: None,
+            rules_file: FollowedFile::default(),
             names: Names::restore(saved.unwrap_or_default()),
             next_cleanup: now + CLEANUP_INTERVAL,
             is_unsaved: false,
@@ -271,11 +268,8 @@ impl DnsProxy {
 
 impl State {
     fn follow_rules(&mut self, folder: &Folder) {
-        if self.rules_file.as_ref().is_some_and(|file| file.metadata().is_ok_and(|file| file.nlink() > 0)) {
-            return;
-        }
-        let Ok(file) = File::open(folder.rules()) else { return };
-        let settings = serde_json::from_reader(BufReader::new(&file)).inspect_err(|error| {
+        let Some(settings) = self.rules_file.changed(|| folder.rules()) else { return };
+        let settings = settings.inspect_err(|error| {
             warn!(%error, "rules cannot be read and allow nothing: use the same version for agent and proxy");
         });
         let rules = settings.map(|settings| self.rules.followed_by(settings)).unwrap_or_default();
@@ -290,7 +284,6 @@ impl State {
             }
         }
         self.rules = Arc::new(rules);
-        self.rules_file = Some(file);
     }
 
     fn record(

@@ -1,4 +1,4 @@
-//! The proxy of a node. It gets the packets that rules for layer 7 apply to, and no others.
+//! The proxy of a node. It gets the packets that rules for layer 7 apply to, those to services that are balanced per request, and no others.
 //!
 //! ```text
 //!            rules.json, sockets          sockets

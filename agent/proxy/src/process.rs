@@ -34,10 +34,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
-use crate::control::{Folder, Handover, Request, Sender, TIMEOUT};
+use crate::control::{Folder, Handover, Request, Sender, TIMEOUT, read_body};
 use crate::dns::{self, DnsEvents, DnsProxy};
 use crate::sockets::{DatagramListener, Intercepted, listen_for_datagrams, port_of};
-use crate::streams::{StreamEvents, Streams};
+use crate::streams::{Balancer, StreamEvents, Streams};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Longest wait for the answers to open queries, at the end. Resolvers wait as long.
@@ -58,7 +58,7 @@ pub struct Events {
     pub streams: StreamEvents,
 }
 
-/// Run the proxy of a node: it enforces the rules for DNS, HTTP, TLS and Kafka in policies
+/// Run the proxy of a node: it enforces the rules for DNS, HTTP, TLS and Kafka in policies, and balances requests
 ///
 /// It gets its rules and sockets from the agent, and then also works without it. To upgrade it, start the new one: it takes over
 /// from the old one, which ends when its connections have.
@@ -107,6 +107,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     LocalSet::new().block_on(&runtime, async {
         let dns = Rc::new(DnsProxy::new(folder.clone(), maps));
         Proxy {
+            balancer: Balancer::new(folder.clone()),
             folder,
             handover,
             dns,
@@ -154,6 +155,7 @@ struct Proxy {
     handover: Handover,
     dns: Rc<DnsProxy>,
     streams: Streams,
+    balancer: Balancer,
     /// The listeners of each UDP port. The guard ends their tasks.
     ports: BTreeMap<u16, (Vec<OwnedFd>, DropGuard)>,
     /// Ports whose error is logged.
@@ -202,6 +204,7 @@ impl Proxy {
         let deadline = Instant::now() + drain_timeout;
         while self.streams.open() > 0 && self.dns.is_alive() && Instant::now() < deadline {
             self.streams.set_rules(&self.dns.rules());
+            self.balancer.maintain();
             is_stopped = is_stopped || timeout(Duration::ZERO, &mut signal).await.is_ok();
             sleep(INTERVAL).await;
         }
@@ -251,6 +254,7 @@ impl Proxy {
         self.dns.maintain()?;
         self.streams.set_rules(&self.dns.rules());
         self.streams.release_memory();
+        self.balancer.maintain();
         let wanted = self.dns.ports();
         self.ports.retain(|port, _| wanted.contains(port));
         self.failed_ports.retain(|port| wanted.contains(port));
@@ -279,10 +283,12 @@ impl Proxy {
 
     /// Starts the task of a connection, or closes it.
     fn admit(&mut self, stream: TcpStream) {
-        let Some(packet) = Intercepted::of_connection(&stream) else { return };
+        let Some((packet, tag)) = Intercepted::of_connection(&stream) else { return };
         self.streams.set_rules(&self.dns.rules());
         let Some(connection) = self.streams.admit(packet, self.dns.selectors(&packet)) else { return };
-        if connection.access().has(|rules| matches!(rules, Layer7Rules::Dns(_))) {
+        if let Some(tag) = tag {
+            self.streams.serve(connection.balanced_by(self.balancer.caller(&packet, tag)), stream);
+        } else if connection.access().has(|rules| matches!(rules, Layer7Rules::Dns(_))) {
             let serving =
                 dns::tcp::serve(Rc::clone(&self.dns), stream, packet, connection.draining().clone());
             self.tasks.spawn_local(async move {
@@ -313,6 +319,13 @@ impl Proxy {
                 streams: self.streams.take_events(),
             }),
             Some(Request::Names) => serde_json::to_vec(&self.dns.names()),
+            Some(Request::Results) => serde_json::to_vec(&self.balancer.take_results()),
+            Some(Request::Allowances) => {
+                if let Ok(Ok(allowances)) = timeout(TIMEOUT, read_body(&mut stream)).await {
+                    self.balancer.set_allowances(allowances);
+                }
+                return;
+            }
             None => return,
         };
         self.tasks.spawn_local(async move {

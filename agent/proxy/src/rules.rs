@@ -29,6 +29,8 @@ pub(crate) struct Rules {
     lists: BTreeMap<u32, Vec<Arc<List>>>,
     /// New rules arrive before the maps have them. Until then, the programs send the packets that these have needed.
     before: Option<Box<Self>>,
+    /// False while the agent has written none that this version can read.
+    is_known: bool,
 }
 
 /// A list of rules, compiled at its first use.
@@ -72,8 +74,9 @@ impl Rules {
             settings: before.settings.clone(),
             lists: before.lists.clone(),
             before: None,
+            is_known: true,
         });
-        Self { settings, lists, before: before.map(Box::new) }
+        Self { settings, lists, before: before.map(Box::new), is_known: true }
     }
 
     /// Returns a pod with its egress rules, if these have any for layer 7.
@@ -94,6 +97,13 @@ impl Rules {
         let without_rules =
             || self.settings.are_in_maps.then(|| Access { allows_all: true, ..Access::default() });
         self.find(packet, selectors).or_else(without_rules)
+    }
+
+    /// Returns what a pod may send to a backend that the proxy has selected. The programs check only its address and port.
+    pub(crate) fn for_backend(&self, packet: &Intercepted) -> Access {
+        let earlier = || self.before.as_ref().filter(|_| !self.settings.are_in_maps)?.find(packet, &[]);
+        let found = self.find(packet, &[]).or_else(earlier).filter(|_| !packet.is_hairpin());
+        found.unwrap_or_else(|| Access { allows_all: self.is_known, ..Access::default() })
     }
 
     /// `None` if the pod has no rules for layer 7 at the port.
@@ -235,6 +245,15 @@ pub(crate) mod tests {
         assert!(
             Rules::default().followed_by(settings(None, true)).for_new(&packet(FRIEND), &[]).is_enforced()
         );
+    }
+
+    #[test]
+    fn a_selected_backend_is_open_only_if_no_rules_are_known_to_apply() {
+        assert!(Rules::default().for_backend(&packet(FRIEND)).is_enforced());
+        let first = Rules::default().followed_by(settings(Some(&json!({"http": [{}]})), true));
+        let announced = first.followed_by(settings(None, false));
+        assert!([&first, &announced].iter().all(|rules| rules.for_backend(&packet(FRIEND)).is_enforced()));
+        assert!(announced.followed_by(settings(None, true)).for_backend(&packet(FRIEND)).allows_all);
     }
 
     #[test]

@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::time::Duration;
 
-use landbridge_bpf_maps::{Direction, Proxy};
+use landbridge_bpf_maps::{Direction, Proxy, identity};
+use landbridge_bpf_verdict::service_nat::hairpin_address;
 use nix::libc;
 use nix::sys::socket::sockopt::{IpBindAddressNoPort, Ipv4PacketInfo, Ipv6RecvPacketInfo, RcvBufForce};
 use nix::sys::socket::{
@@ -141,12 +142,20 @@ impl Intercepted {
         Some(Self { client, server, is_tcp, is_ingress: direction == Direction::Ingress, peer })
     }
 
-    pub(crate) fn of_connection(stream: &TcpStream) -> Option<Self> {
-        Self::new(
-            [stream.peer_addr().ok()?, stream.local_addr().ok()?],
-            true,
-            SockRef::from(stream).mark().ok()?,
-        )
+    /// Also returns the tag of the client, if the server is a service that is balanced per request.
+    pub(crate) fn of_connection(stream: &TcpStream) -> Option<(Self, Option<u32>)> {
+        let mark = SockRef::from(stream).mark().ok()?;
+        let found =
+            Self::new([stream.peer_addr().ok()?, stream.local_addr().ok()?], true, mark & !Proxy::BALANCED)?;
+        Some(match mark & Proxy::BALANCED {
+            0 => (found, None),
+            _ => (Self { peer: identity::WORLD, ..found }, Some(found.peer)),
+        })
+    }
+
+    /// Whether a pod is its own backend.
+    pub(crate) fn is_hairpin(&self) -> bool {
+        self.client.ip() == self.server.ip()
     }
 
     /// The address of the local pod: the server for ingress, the client for egress.
@@ -154,10 +163,12 @@ impl Intercepted {
         if self.is_ingress { self.server.ip() } else { self.client.ip() }
     }
 
-    /// Connects to the server, with the address of the client.
+    /// Connects to the server, with the address of the client. A pod would drop its own, and sees the hairpin address.
     pub(crate) async fn connect(&self) -> io::Result<TcpStream> {
-        let socket = bind((self.client.ip(), 0).into(), Type::STREAM)?;
-        socket.set_mark(if self.is_ingress { Proxy::INGRESS } else { Proxy::EGRESS })?;
+        let client = self.client.ip();
+        let source = if self.is_hairpin() { hairpin_address(&client.into()).into() } else { client };
+        let socket = bind((source, 0).into(), Type::STREAM)?;
+        socket.set_mark(if self.is_ingress || self.is_hairpin() { Proxy::INGRESS } else { Proxy::EGRESS })?;
         tune(&socket)?;
         timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(self.server)).await?
     }

@@ -1,4 +1,4 @@
-//! Connections with rules for HTTP, TLS or Kafka.
+//! Connections with rules for HTTP, TLS or Kafka, and those to services that are balanced per request.
 //!
 //! ```text
 //! main thread: Streams::admit ─► worker thread: the first bytes ─┬─► http
@@ -7,10 +7,11 @@
 //!                                                                └─► nothing to check ──┴─► tunnel
 //! ```
 //!
-//! - Each connection of a client has its own connection to the server, and both end together.
+//! - Each connection of a client has its own connection to the server, and both end together. Only the [`Balancer`] has pools.
 //! - Each request is checked with the rules of its time. A tunnel ends when they no longer allow it.
 //! - Each client has a quota, and so has each pod with ingress rules.
 
+mod balancer;
 mod events;
 mod http;
 mod kafka;
@@ -36,8 +37,11 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
 
+pub(crate) use balancer::Balancer;
+pub use balancer::{Allowance, ResultCounts};
 pub use events::{Details, HttpDetails, KafkaDetails, Outcome, RequestCount, RequestEvent, StreamEvents};
 
+use self::balancer::Caller;
 use self::events::Recorder;
 use self::quota::{Quotas, Share};
 use crate::rules::{Access, Rules};
@@ -45,6 +49,8 @@ use crate::sockets::Intercepted;
 
 /// Longest wait for the first request. After it, the timeouts of the server apply.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
+/// A client of a balanced service that is silent for so long waits for the server to speak first. As in Linkerd.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough to tell the protocols apart.
 const FIRST_BYTES: usize = 4;
 /// Size of the first read, and of the buffer for each direction of a tunnel.
@@ -73,6 +79,8 @@ pub(crate) struct Connection {
     selectors: Vec<u32>,
     /// The rules, and what the last version that was seen allows.
     rules: Mutex<(watch::Receiver<Arc<Rules>>, Arc<Access>)>,
+    /// Selects backends, if the server is a service that is balanced per request.
+    caller: Option<Arc<Caller>>,
     share: Share,
     draining: CancellationToken,
     recorder: Arc<Mutex<Recorder>>,
@@ -125,6 +133,7 @@ impl Streams {
             packet,
             selectors,
             rules: Mutex::new((rules, access)),
+            caller: None,
             share,
             draining,
             recorder,
@@ -179,6 +188,10 @@ impl Drop for Streams {
 }
 
 impl Connection {
+    pub(crate) fn balanced_by(self, caller: Arc<Caller>) -> Self {
+        Self { caller: Some(caller), ..self }
+    }
+
     /// Returns what the present rules allow.
     pub(crate) fn access(&self) -> Arc<Access> {
         let (rules, access) = &mut *lock(&self.rules);
@@ -199,17 +212,27 @@ impl Connection {
         Arc::clone(&lock(&self.rules).0.borrow())
     }
 
-    async fn serve(self, mut client: TcpStream) -> io::Result<()> {
-        let (access, mut first) = (self.access(), BytesMut::new());
+    async fn serve(mut self, mut client: TcpStream) -> io::Result<()> {
+        let mut first = BytesMut::new();
+        if let Some(caller) = &self.caller {
+            caller.wait_for_service().await.inspect_err(|_| reset(&client))?;
+            let read = read_first(&mut client, &mut first, http::may_begin_request);
+            timeout(DETECTION_TIMEOUT, read).await.unwrap_or(Ok(()))?;
+            if first.len() >= FIRST_BYTES && http::may_begin_request(&first) {
+                return http::serve(self, client, first.freeze()).await;
+            }
+            // Another protocol keeps its backend.
+            let backend = caller
+                .select_once()
+                .ok_or(io::ErrorKind::ConnectionRefused)
+                .inspect_err(|_| reset(&client))?;
+            (self.packet.server, self.packet.peer, self.caller) = (backend.address, backend.identity, None);
+            let access = self.rules().for_backend(&self.packet);
+            lock(&self.rules).1 = Arc::new(access);
+        }
+        let access = self.access();
         if !access.lists.is_empty() {
-            let read = async {
-                // An idle connection needs no buffer.
-                client.readable().await?;
-                first.reserve(BUFFER_BYTES / 4);
-                while first.len() < FIRST_BYTES && client.read_buf(&mut first).await? > 0 {}
-                io::Result::Ok(())
-            };
-            timeout(FIRST_REQUEST_TIMEOUT, read).await??;
+            timeout(FIRST_REQUEST_TIMEOUT, read_first(&mut client, &mut first, |_| true)).await??;
         }
         // A frame of Kafka begins with its length, which is less than 2^27.
         match first.first() {
@@ -266,6 +289,23 @@ impl Connection {
         };
         copied.inspect_err(|_| [&client, &server].into_iter().for_each(reset))
     }
+}
+
+/// Reads until `first` has [`FIRST_BYTES`], or needs no more.
+async fn read_first(
+    client: &mut TcpStream,
+    first: &mut BytesMut,
+    needs_more: fn(&[u8]) -> bool,
+) -> io::Result<()> {
+    while first.len() < FIRST_BYTES && needs_more(first) {
+        // An idle connection needs no buffer.
+        client.readable().await?;
+        first.reserve(BUFFER_BYTES / 4);
+        if client.read_buf(first).await? == 0 {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Lets the other side see an error, instead of the regular end of the data.

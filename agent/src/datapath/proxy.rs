@@ -2,19 +2,21 @@
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{env, io};
 
 use anyhow::Context as _;
-use landbridge_agent_mesh::ProxyRules;
+use landbridge_agent_mesh::{BalancedServices, ProxyRules};
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_proxy::control::{Folder, Handover, Options, Request, Sender, Settings};
 use landbridge_proxy::dns;
 use landbridge_proxy::sockets::{self, LISTENER_PORT};
+use serde::Serialize;
 use tokio::net::UnixListener;
 use tokio::task::block_in_place;
 use tokio::time::Instant;
@@ -38,6 +40,8 @@ pub(crate) struct ProxyKeeper {
     rules: Option<Arc<ProxyRules>>,
     /// See [`Settings::are_in_maps`].
     are_in_maps: bool,
+    /// The services in their file. `None` until it is written.
+    services: Option<BalancedServices>,
     /// The proxies that this agent has started, and that have not ended.
     children: Vec<Child>,
     /// `None` before the first start.
@@ -114,6 +118,7 @@ impl ProxyKeeper {
             options,
             rules: None,
             are_in_maps: false,
+            services: None,
             children,
             last_start: None,
             next_check,
@@ -136,29 +141,41 @@ impl ProxyKeeper {
         is_written
     }
 
+    /// Gives the proxy the backends that the maps have. Returns false if that has to be repeated.
+    pub(crate) fn publish_services(&mut self, services: BalancedServices) -> bool {
+        if self.services.as_ref() == Some(&services) {
+            return true;
+        }
+        if !write_json(&self.folder.services(), &services) {
+            return false;
+        }
+        self.services = Some(services);
+        self.check();
+        true
+    }
+
     /// Tells the proxy that the maps have the published rules. Returns false if that has to be repeated.
     pub(crate) fn confirm(&mut self) -> bool {
         self.are_in_maps || self.rules.clone().is_none_or(|rules| self.write(&rules, true))
     }
 
     fn write(&mut self, rules: &Arc<ProxyRules>, are_in_maps: bool) -> bool {
-        let (path, settings) = (
-            self.folder.rules(),
-            Settings { rules: Arc::clone(rules), are_in_maps, options: self.options.clone() },
-        );
-        let written = serde_json::to_vec(&settings)
-            .map_err(io::Error::from)
-            .and_then(|text| files::replace(&path, &text, 0o600));
-        match &written {
-            Ok(()) => self.are_in_maps = are_in_maps,
-            Err(error) => warn!(%error, path = %path.display(), "the proxy keeps its rules, retrying"),
+        let settings = Settings { rules: Arc::clone(rules), are_in_maps, options: self.options.clone() };
+        let is_written = write_json(&self.folder.rules(), &settings);
+        if is_written {
+            self.are_in_maps = are_in_maps;
         }
-        written.is_ok()
+        is_written
     }
 
     /// When to call [`ProxyKeeper::check`]. `None` while no pod needs the proxy.
     pub(crate) fn next_check(&self) -> Option<Instant> {
-        self.rules.as_ref().filter(|rules| !rules.pods.is_empty()).map(|_| self.next_check)
+        (self.rules.as_ref().is_some_and(|rules| !rules.pods.is_empty()) || self.has_services())
+            .then_some(self.next_check)
+    }
+
+    fn has_services(&self) -> bool {
+        self.services.as_ref().is_some_and(|services| !services.frontends.is_empty())
     }
 
     /// Starts a proxy if pods need one, and none has shown a sign of life for a second. Queries wait for a further second.
@@ -204,9 +221,21 @@ impl ProxyKeeper {
     }
 }
 
+/// Replaces a file of the proxy. Returns whether it could.
+fn write_json(path: &Path, content: &impl Serialize) -> bool {
+    let text = serde_json::to_vec(content).map_err(io::Error::from);
+    let written = text.and_then(|text| files::replace(path, &text, 0o600));
+    written
+        .inspect_err(|error| warn!(%error, path = %path.display(), "the proxy keeps its settings, retrying"))
+        .is_ok()
+}
+
 /// Returns the state for the report of the node.
 pub(crate) fn proxy_state(keeper: Option<&ProxyKeeper>, rules: &ProxyRules) -> ProxyState {
-    match (rules.pods.is_empty(), keeper.is_some_and(ProxyKeeper::is_alive)) {
+    match (
+        rules.pods.is_empty() && !keeper.is_some_and(ProxyKeeper::has_services),
+        keeper.is_some_and(ProxyKeeper::is_alive),
+    ) {
         (true, _) => ProxyState::Unused,
         (false, true) => ProxyState::Running,
         (false, false) => ProxyState::Stopped,

@@ -554,7 +554,9 @@ impl Reconciler {
                 .is_ok()
         };
         let is_written = self.datapath.write_maps(&pass.writes) && has_rules && has_tunnel_ends;
-        if !is_written || !self.proxy.as_mut().is_none_or(ProxyKeeper::confirm) {
+        let services = || self.mesh.balanced_services(self.datapath.maps());
+        let has_services = self.proxy.as_mut().is_none_or(|proxy| proxy.publish_services(services()));
+        if !is_written || !has_services || !self.proxy.as_mut().is_none_or(ProxyKeeper::confirm) {
             self.is_dirty = true;
             self.mesh.recompute();
         }

@@ -248,11 +248,28 @@ impl NodeView {
         request: Request,
         patience: Duration,
     ) -> io::Result<T> {
-        let is_used = self.status.borrow().proxy != ProxyState::Unused;
-        match self.proxy.as_ref().filter(|_| is_used) {
+        match self.used_proxy() {
             Some(folder) => tokio::time::timeout(patience, folder.ask(request)).await?,
             None => Ok(T::default()),
         }
+    }
+
+    /// Sends the proxy a request with a body, if a pod needs it.
+    ///
+    /// # Errors
+    /// If it does not take it within `patience`.
+    pub(crate) async fn tell_proxy(
+        &self,
+        request: Request,
+        body: &(impl serde::Serialize + Sync),
+        patience: Duration,
+    ) -> io::Result<()> {
+        let Some(folder) = self.used_proxy() else { return Ok(()) };
+        tokio::time::timeout(patience, folder.tell(request, body)).await?
+    }
+
+    fn used_proxy(&self) -> Option<&Folder> {
+        self.proxy.as_ref().filter(|_| self.status.borrow().proxy != ProxyState::Unused)
     }
 
     pub(crate) fn status(&self) -> SyncStatus {

@@ -1,7 +1,7 @@
 //! Ejects backends by the results of real connections, and keeps their limits of open connections.
 //!
 //! ```text
-//! CONNECT_STATS ──────┐                   ┌─► ALLOWANCES
+//! CONNECT_STATS, proxy┐                   ┌─► ALLOWANCES, proxy
 //! connection table ───┼─► Outliers (pure) ┤
 //! NodeView: services ─┘                   └─► ServiceHealth ─► report, metrics, why
 //! ```
@@ -10,10 +10,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use landbridge_agent_mesh::Outliers;
+use landbridge_agent_mesh::{BackendResults, Outliers};
 use landbridge_bpf_loader::BackendHealth;
-use landbridge_bpf_maps::Address;
+use landbridge_bpf_maps::{Address, BackendKey};
 use landbridge_daemon::chain;
+use landbridge_proxy::control::Request;
+use landbridge_proxy::streams::{Allowance, ResultCounts};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio::time::{MissedTickBehavior, interval};
@@ -29,6 +31,8 @@ const PAUSE_RATIO: u32 = 200;
 const MAX_COUNT_INTERVAL: Duration = Duration::from_secs(10);
 /// Without an agent, ejected backends return and limits end after this time. Second tries go on.
 const ALLOWANCE_LIFETIME: Duration = Duration::from_secs(10);
+/// Longest wait for the proxy. The backends of connections do not wait longer for it.
+const PROXY_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) struct OutlierDetector {
     maps: BackendHealth,
@@ -86,7 +90,7 @@ impl OutlierDetector {
     }
 
     async fn update(&mut self) -> anyhow::Result<()> {
-        let stats = self.maps.take_stats()?;
+        let stats = self.take_results().await?;
         let now = Instant::now();
         let is_due = self.next_count.is_none_or(|next| next <= now);
         if is_due || self.outliers.has_unknown(&stats) {
@@ -115,12 +119,29 @@ impl OutlierDetector {
             self.has_allowances = true;
             self.maps.set_allowances(&allowances, ALLOWANCE_LIFETIME)?;
             self.has_allowances = !allowances.is_empty();
+            let of_pods = allowances.iter().filter(|(key, _)| self.pods.contains_key(&key.client));
+            let of_pods: Vec<_> = of_pods.map(|(key, requests)| Allowance::new(key, *requests)).collect();
+            // The status says if it does not run.
+            let _ = self.view.tell_proxy(Request::Allowances, &of_pods, PROXY_TIMEOUT).await;
         }
         let (reports, totals, ejected) =
             (self.outliers.reports(now), self.outliers.totals(), self.outliers.ejected(now));
         let health = Arc::new(ServiceHealth { reports, totals, ejected });
         log_changes(&self.health.send_replace(Arc::clone(&health)), &health);
         Ok(())
+    }
+
+    /// Returns the results of connections and of requests since the last call.
+    async fn take_results(&mut self) -> anyhow::Result<BTreeMap<BackendKey, BackendResults>> {
+        let of_maps = self.maps.take_stats()?.into_iter();
+        let mut all: BTreeMap<_, _> =
+            of_maps.map(|(key, connects)| (key, BackendResults { connects, server_errors: 0 })).collect();
+        let of_proxy: Vec<ResultCounts> =
+            self.view.ask_proxy(Request::Results, PROXY_TIMEOUT).await.unwrap_or_default();
+        for (key, results) in of_proxy.iter().map(ResultCounts::parts) {
+            *all.entry(key).or_default() += results;
+        }
+        Ok(all)
     }
 
     fn count_open_connections(&mut self, now: Instant, is_due: bool) {

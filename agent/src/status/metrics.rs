@@ -81,17 +81,18 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
 fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) -> fmt::Result {
     let label = |service: &NamespacedName| ("called_service", service.to_string());
     let results = health.totals.iter().flat_map(|(service, (accepted, errors))| {
-        let ConnectErrors { refused, unanswered, stalled, failed } = *errors;
+        let ConnectErrors { refused, unanswered, stalled, failed, server_errors } = *errors;
         [
             ("accepted", *accepted),
             ("refused", refused),
             ("unanswered", unanswered),
             ("stalled", stalled),
             ("failed", failed),
+            ("server_error", server_errors),
         ]
         .map(|(result, count)| ([label(service), ("result", result.to_owned())], ConstCounter::new(count)))
     });
-    let help = "Results of TCP connections to a service. Refused and unanswered count tries; failed, connections without a try left";
+    let help = "Results of TCP connections to a service, or of its requests with lb-l7. Refused and unanswered count tries; failed, connections without a try left";
     encode_samples(encoder, "landbridge_agent_service_connects", help, None, results)?;
     let gauge = |value: u64| ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
     let open = health.reports.iter().flat_map(|(service, report)| {

@@ -12,6 +12,18 @@ pub(crate) const SYNC_SLICES: &str = "service.cilium.io/global-sync-endpoint-sli
 pub(crate) const AFFINITY: [&str; 2] = ["service.cilium.io/affinity", "io.cilium/service-affinity"];
 /// Service: how a backend is selected, `random` (the default), `round-robin` or `maglev`.
 pub(crate) const ALGORITHM: &str = "service.cilium.io/lb-algorithm";
+/// Service: `enabled` selects a backend for each HTTP or gRPC request of a pod, instead of each connection.
+pub(crate) const PER_REQUEST: &str = "service.cilium.io/lb-l7";
+/// Service: how the backend of a request is selected, `round_robin` (the default), `least_request` or `random`.
+pub(crate) const REQUEST_ALGORITHM: &str = "service.cilium.io/lb-l7-algorithm";
+/// Service: with `lb-l7`, the longest time until a response begins, such as `2s`. Default: no limit.
+pub(crate) const REQUEST_TIMEOUT: &str = "landbridge.io/request-timeout";
+/// Service: with `lb-l7`, the time after which an idempotent request goes to another backend. Default: no limit.
+pub(crate) const TRY_TIMEOUT: &str = "landbridge.io/try-timeout";
+/// Service: with `lb-l7`, the statuses after which an idempotent request goes to another backend, such as `502, 503`.
+pub(crate) const RETRY_CODES: &str = "landbridge.io/retry-codes";
+/// Service: with `lb-l7`, the limit for the open requests of one pod. Further ones get the status 503. Default: `1024`.
+pub(crate) const MAX_REQUESTS: &str = "landbridge.io/max-requests";
 /// Service: how clients outside reach backends on other nodes, `snat`, `dsr` or `hybrid`. Default: `loadBalancer.mode` of the chart.
 pub(crate) const FORWARDING_MODE: &str = "service.cilium.io/forwarding-mode";
 /// Service: the weight of each cluster, such as `a=90, b=10`.
@@ -22,7 +34,7 @@ pub(crate) const ORDER: &str = "landbridge.io/order";
 pub(crate) const MIN_HEALTHY: &str = "landbridge.io/min-healthy";
 /// Service: how long a new backend gets fewer connections, such as `30s`.
 pub(crate) const SLOW_START: &str = "landbridge.io/slow-start";
-/// Service: how many backends a TCP connection tries if they refuse it or do not answer, `1` to `3`. Default: `3`.
+/// Service: how many backends a TCP connection, or a request with `lb-l7`, tries if they refuse it or do not answer, `1` to `3`. Default: `3`.
 pub(crate) const CONNECT_TRIES: &str = "landbridge.io/connect-tries";
 /// Service: after how many failures a backend is ejected for a client. `0` ejects none. Default: `5`.
 pub(crate) const EJECT_AFTER: &str = "landbridge.io/eject-after";

@@ -414,7 +414,11 @@ impl<'a> Session<'a> {
 
 /// Runs work that may take a second. Other tasks leave the thread before, because those of Raft would miss their heartbeats.
 fn compute<T>(work: impl FnOnce() -> T) -> T {
-    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread { block_in_place(work) } else { work() }
+    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        block_in_place(work)
+    } else {
+        work()
+    }
 }
 
 /// Returns the rest of a valid key after `prefix`.

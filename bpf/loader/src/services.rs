@@ -121,6 +121,7 @@ impl ServiceMaps {
             tries,
             timeout_shift,
             has_limit,
+            is_per_request,
         } = settings;
         prepared.keys.push(key);
         prepared.entries.push(ServiceEntry {
@@ -138,7 +139,7 @@ impl ServiceMaps {
             tries,
             timeout_shift,
             has_limit: has_limit.into(),
-            reserved: 0,
+            is_per_request: is_per_request.into(),
         });
         let groups: Vec<SlotGroup> = table.chunks(SLOTS_PER_GROUP as usize).map(group_of).collect();
         let written =

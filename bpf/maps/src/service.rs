@@ -86,6 +86,7 @@ impl Algorithm {
 
 /// Load balancing settings of a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent flags")]
 pub struct ServiceSettings {
     /// Service ID, the same for all frontends of a service.
     pub service: u32,
@@ -104,6 +105,8 @@ pub struct ServiceSettings {
     pub timeout_shift: u8,
     /// Whether the [limits](crate::BackendKey::limit) of its backends apply. So a service cannot limit the backends of another.
     pub has_limit: bool,
+    /// Connections of pods go to the node's proxy while it runs. It selects a backend for each request.
+    pub is_per_request: bool,
 }
 
 impl ServiceSettings {
@@ -186,8 +189,8 @@ pub struct ServiceEntry {
     pub timeout_shift: u8,
     /// 1 for [`ServiceSettings::has_limit`].
     pub has_limit: u8,
-    /// 0; for later use.
-    pub reserved: u8,
+    /// 1 for [`ServiceSettings::is_per_request`].
+    pub is_per_request: u8,
 }
 
 impl ServiceEntry {
@@ -209,6 +212,7 @@ impl ServiceEntry {
             tries: self.tries,
             timeout_shift: self.timeout_shift,
             has_limit: self.has_limit != 0,
+            is_per_request: self.is_per_request != 0,
         }
     }
 }

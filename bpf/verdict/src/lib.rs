@@ -30,6 +30,7 @@
 extern crate std;
 
 pub mod admission;
+pub mod balancing;
 pub mod budget;
 pub mod connection_table;
 pub mod conntrack;

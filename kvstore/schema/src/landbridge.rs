@@ -76,8 +76,8 @@ pub use local::{
     KafkaApi, KafkaRole, KafkaRule, LabelExpression, LabelKey, LabelOperator, Layer7Rules, LoadBalancing,
     LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MIGRATED_LABEL, Mismatch,
     NodePortRange, PassiveHealth, PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName,
-    PrefilterRecord, RateLimits, Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy,
-    count_backends, stopped_fault_key,
+    PrefilterRecord, RateLimits, RequestAlgorithm, RequestBalancing, Selector, ServiceCidrs, ServiceName,
+    TopologyHints, TrafficPolicy, count_backends, stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,

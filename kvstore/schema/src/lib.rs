@@ -55,14 +55,14 @@ pub use landbridge::{
     Layer7Rules, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService,
     MIGRATED_LABEL, MapUsage, Mismatch, NodeKeys, NodePortRange, NodeReport, PUBLISHER_LOCK, PassiveHealth,
     PathCounts, PathFault, PathReport, Peer, PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule,
-    PortName, PrefilterRecord, Proposal, ProxyState, PublicKey, Ramp, RateLimits, RetiredKeys, Selector,
-    ServiceCidrs, ServiceName, ServiceReport, SharedFacts, StoreEndpoints, TopologyHints, TrafficPolicy,
-    TrafficRecords, TunnelProtocol, UplinkReport, Validity, WIREGUARD_PORT, WantedLabels, WireGuardKind,
-    agent_certificate_key, certificate_authority_key, certificate_request_key, count_backends,
-    is_local_traffic_key, load_balancer_ips_key, load_balancer_ips_prefix, node_port_key, node_port_prefix,
-    peer_key_key, peer_keys_prefix, pod_cidr_key, pod_cidr_prefix, requested_peer_key_key,
-    requested_peer_keys_prefix, service_address_key, service_address_prefix, signed_certificate_key,
-    stopped_fault_key, used_ca_key,
+    PortName, PrefilterRecord, Proposal, ProxyState, PublicKey, Ramp, RateLimits, RequestAlgorithm,
+    RequestBalancing, RetiredKeys, Selector, ServiceCidrs, ServiceName, ServiceReport, SharedFacts,
+    StoreEndpoints, TopologyHints, TrafficPolicy, TrafficRecords, TunnelProtocol, UplinkReport, Validity,
+    WIREGUARD_PORT, WantedLabels, WireGuardKind, agent_certificate_key, certificate_authority_key,
+    certificate_request_key, count_backends, is_local_traffic_key, load_balancer_ips_key,
+    load_balancer_ips_prefix, node_port_key, node_port_prefix, peer_key_key, peer_keys_prefix, pod_cidr_key,
+    pod_cidr_prefix, requested_peer_key_key, requested_peer_keys_prefix, service_address_key,
+    service_address_prefix, signed_certificate_key, stopped_fault_key, used_ca_key,
 };
 pub use name::{InvalidName, NamespacedName, ObjectName};
 pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix};

@@ -1,7 +1,7 @@
 //! Compares the proxy with Envoy and HAProxy, which forward the same requests through the same datapath.
 
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -20,6 +20,8 @@ const ROUNDS: usize = 5;
 /// Ports of nginx for HTTP/1.1 and HTTP/2: for the peers, and with rules. The peers listen at the first two.
 const OPEN: [u16; 2] = [9000, 9001];
 const RULED: [u16; 2] = [9002, 9003];
+/// A service for the [`OPEN`] ports, which is balanced per request.
+const SERVICE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 200, 1));
 /// Options of h2load for the two versions, and for many connections.
 const LOADS: [&str; 2] = ["--h1 -c 32", "-c 4 -m 16"];
 const MANY: &str = "--h1 -c 1000";
@@ -66,6 +68,13 @@ impl Args {
             {"ports": ports(&[9092]), "rules": {"kafka": topics}},
         ]);
         mesh.a.apply("rules.yaml", &policy("web", "ingress", &to_ports))?;
+        let metadata = json!({"name": "nginx", "namespace": "shop", "annotations": {"service.cilium.io/lb-l7": "enabled"}});
+        let spec = json!({"clusterIP": SERVICE, "selector": {"app": "web"}, "internalTrafficPolicy": "Local",
+            "ports": OPEN.map(|port| json!({"name": format!("p{port}"), "port": port}))});
+        mesh.a.apply(
+            "nginx.yaml",
+            &json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}).to_string(),
+        )?;
         let _nginx = start_nginx(far.host(), folder)?;
         let first = try_wait_until("the proxy", WAIT_TIMEOUT, || node.find_process("landbridge-proxy"))?;
         let proxy = start_successor(&node, self.proxy.as_deref(), &["--threads", "1"])?;
@@ -95,11 +104,12 @@ impl Args {
                 client: far.host(),
                 targets: at(near.address(), OPEN.map(|port| port + 10)),
             },
+            Contender { processes: [&proxy; 2], client: near.host(), targets: at(SERVICE, OPEN) },
         ];
         let idle = each(&contenders, Contender::memory_at_rest)?;
         let cpu = [0, 1]
             .map(|version| medians(|| each(&contenders, |one| one.load(version, LOADS[version], requests))));
-        let busy = each(&contenders, |one| {
+        let busy = each(&contenders[..3], |one| {
             one.load(0, MANY, requests).and_then(|_| peak_memory_mib(one.processes[0].id()))
         })?;
         let _kafka = start_kafka(far, near.address(), folder)?;
@@ -125,6 +135,8 @@ impl Args {
             row("CPU per request, HTTP/2, Envoy", "µs", http2[0], http2[1], Some(0.5)),
             row("CPU per request, HTTP/1.1, HAProxy", "µs", http1[0], http1[2], Some(1.5)),
             row("CPU per request, HTTP/2, HAProxy", "µs", http2[0], http2[2], None),
+            row("CPU per balanced request, HTTP/1.1, Envoy", "µs", http1[3], http1[1], Some(0.5)),
+            row("CPU per balanced request, HTTP/2, Envoy", "µs", http2[3], http2[1], Some(0.5)),
             row("memory at rest, Envoy", "MiB", idle[0], idle[1], Some(1.0 / 3.0)),
             row("peak memory, 1,000 connections, Envoy", "MiB", busy[0], busy[1], Some(0.75)),
             row("CPU per MB of Kafka, HAProxy in TCP mode", "µs", kafka[0], kafka[1], Some(1.5)),

@@ -28,6 +28,7 @@ const SETTINGS: ServiceSettings = ServiceSettings {
     tries: 3,
     timeout_shift: 3,
     has_limit: false,
+    is_per_request: false,
 };
 
 /// The address of the service, at port 80, by IP version.

@@ -25,6 +25,7 @@ const SETTINGS: ServiceSettings = ServiceSettings {
     tries: 3,
     timeout_shift: 3,
     has_limit: false,
+    is_per_request: false,
 };
 const VIPS: [&str; 2] = ["10.96.0.7:80", "[fd96::7]:80"];
 const NODE_PORT: u16 = 30_080;

@@ -163,6 +163,9 @@ const PARTS: &[Part] = &[
         Level::Full,
         &[Need::Setup(Extra::Layer7)],
         &[
+            "layer7::balancing::failing_backends_cost_no_request",
+            "layer7::balancing::keep_alive_clients_leave_a_drained_and_a_dead_cluster",
+            "layer7::balancing::policies_and_other_protocols_work_as_before",
             "layer7::peers::curl_and_grpc_work_across_clusters",
             "layer7::peers::envoy_has_the_same_verdicts",
             "layer7::peers::three_clients_of_kafka_work_across_clusters",

@@ -203,7 +203,8 @@ impl Candidates<'_> {
         let timeout_shift = shifts.min().filter(|_| settings.affinity_seconds == 0).unwrap_or_default();
         let standby =
             if tries > 1 || eject_after > 0 { self.standby(&conditions, &backends) } else { Vec::new() };
-        let settings = ServiceSettings { tries, timeout_shift, ..settings };
+        let is_per_request = !settings.is_restricted && frontend.request_balancing(service).is_some();
+        let settings = ServiceSettings { tries, timeout_shift, is_per_request, ..settings };
         self.dsr.mark(&frontend.key, ServiceSpec { settings, backends, standby })
     }
 

@@ -18,7 +18,7 @@ use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Address, ServiceKey};
 use landbridge_kvstore_schema::{
-    ExternalAccess, LocalPort, LocalService, NamespacedName, Protocol, TrafficPolicy,
+    ExternalAccess, LocalPort, LocalService, NamespacedName, Protocol, RequestBalancing, TrafficPolicy,
 };
 
 use crate::maps::protocol_numbers;
@@ -32,6 +32,13 @@ pub(crate) struct Frontend<'a> {
 }
 
 impl Frontend<'_> {
+    /// The settings of the proxy, if the service wants it to balance the requests of pods to this frontend.
+    pub(crate) fn request_balancing<'a>(&self, service: &'a LocalService) -> Option<&'a RequestBalancing> {
+        let is_for_pods = self.key.scope == ServiceKey::INTERNAL && !self.key.is_node_port();
+        let settings = service.balance.per_request.as_deref();
+        settings.filter(|settings| is_for_pods && !settings.opaque_ports.contains(&self.port.port.get()))
+    }
+
     /// Whether `loadBalancerSourceRanges` restrict the clients of this frontend.
     pub(crate) fn is_restricted(&self, service: &LocalService) -> bool {
         let mut ranges = service.external.source_ranges.iter();

@@ -54,6 +54,28 @@ pub struct CalledService {
     pub in_service: usize,
 }
 
+/// What one client has seen of one backend in an interval.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BackendResults {
+    /// The proxy counts each request that it balances like a connection.
+    pub connects: ConnectStats,
+    /// See [`ConnectErrors::server_errors`].
+    pub server_errors: u64,
+}
+
+impl BackendResults {
+    const fn get(&self, result: ConnectResult) -> i64 {
+        self.connects.get(result)
+    }
+}
+
+impl std::ops::AddAssign for BackendResults {
+    fn add_assign(&mut self, other: Self) {
+        self.connects.0.iter_mut().zip(other.connects.0).for_each(|(sum, count)| *sum += count);
+        self.server_errors += other.server_errors;
+    }
+}
+
 /// The health of the backends that clients of this node call.
 #[derive(Clone, Debug, Default)]
 pub struct Outliers {
@@ -125,7 +147,7 @@ impl Outliers {
     }
 
     /// Whether [`Outliers::set_services`] has to come before these counts, because they have an unknown service or backend.
-    pub fn has_unknown(&self, stats: &BTreeMap<BackendKey, ConnectStats>) -> bool {
+    pub fn has_unknown(&self, stats: &BTreeMap<BackendKey, BackendResults>) -> bool {
         !stats.keys().all(|key| {
             let has = |service: &Service| {
                 key.address.is_none() || service.called.backends.contains_key(&(key.address, key.port))
@@ -189,7 +211,7 @@ impl Outliers {
     }
 
     /// Handles the counts of one [`Outliers::INTERVAL`].
-    pub fn observe(&mut self, now: Instant, stats: &BTreeMap<BackendKey, ConnectStats>) {
+    pub fn observe(&mut self, now: Instant, stats: &BTreeMap<BackendKey, BackendResults>) {
         let mut by_service: BTreeMap<u32, BTreeMap<_, _>> = BTreeMap::new();
         for (key, stats) in stats {
             by_service.entry(key.service).or_default().insert((key.client, (key.address, key.port)), *stats);
@@ -260,7 +282,7 @@ impl Service {
         Self { called, last_used: now, recent, totals, responses, suspects }
     }
 
-    fn observe(&mut self, now: Instant, stats: &BTreeMap<(Address, Destination), ConnectStats>) {
+    fn observe(&mut self, now: Instant, stats: &BTreeMap<(Address, Destination), BackendResults>) {
         use ConnectResult::{Accepted, Failed, Refused, Responded, Stalled, Unanswered};
         let mut counts = Counts::default();
         for (key @ (client, to), stats) in stats {
@@ -271,7 +293,9 @@ impl Service {
             if let Some(cluster) = self.called.backends.get(to).filter(|_| stats.get(Accepted) > 0) {
                 *counts.accepted.entry(cluster.clone()).or_default() += stats.get(Accepted).unsigned_abs();
             }
-            if [Refused, Unanswered, Stalled, Failed].into_iter().any(|result| stats.get(result) > 0) {
+            if stats.server_errors > 0
+                || [Refused, Unanswered, Stalled, Failed].into_iter().any(|result| stats.get(result) > 0)
+            {
                 self.suspects.entry(*key).or_insert_with(|| Suspect::new(now));
             }
         }
@@ -382,7 +406,7 @@ impl Suspect {
     }
 
     /// Returns the errors that are final after an interval.
-    fn settle(&mut self, stats: &ConnectStats, expects_responses: bool) -> ConnectErrors {
+    fn settle(&mut self, stats: &BackendResults, expects_responses: bool) -> ConnectErrors {
         let count = |result| stats.get(result).max(0);
         let taken_back = stats.get(ConnectResult::Failed).min(0).saturating_neg();
         ConnectErrors {
@@ -393,6 +417,7 @@ impl Suspect {
                 .unsigned_abs(),
             stalled: if expects_responses { count(ConnectResult::Stalled).unsigned_abs() } else { 0 },
             failed: self.failed.advance(count(ConnectResult::Failed), taken_back).unsigned_abs(),
+            server_errors: stats.server_errors,
         }
     }
 
@@ -402,6 +427,7 @@ impl Suspect {
             (errors.refused, EjectionCause::Refused),
             (errors.unanswered, EjectionCause::Unanswered),
             (errors.stalled, EjectionCause::Stalled),
+            (errors.server_errors, EjectionCause::ServerErrors),
         ];
         let failures = causes.iter().map(|(count, _)| count).sum::<u64>().cast_signed();
         if self.allowance(now) == Some(0) {

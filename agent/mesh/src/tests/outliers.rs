@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use landbridge_bpf_maps::ConnectResult::{self, Accepted, Late, Refused, Responded, Stalled, Unanswered};
-use landbridge_bpf_maps::{Address, BackendKey, ConnectStats};
+use landbridge_bpf_maps::{Address, BackendKey};
 use landbridge_kvstore_schema::{PassiveHealth, ServiceReport};
 
 use super::fixture::{cluster, named};
-use crate::{CalledService, Outliers};
+use crate::{BackendResults, CalledService, Outliers};
 
 const SERVICE: u32 = 7;
 const PORT: [u8; 2] = [0, 80];
@@ -38,10 +38,10 @@ impl Node {
 
     /// Passes one interval, in which a client has these results with backends.
     fn step(&mut self, client: Address, results: &[(u8, ConnectResult, i64)]) {
-        let mut stats: BTreeMap<BackendKey, ConnectStats> = BTreeMap::new();
+        let mut stats: BTreeMap<BackendKey, BackendResults> = BTreeMap::new();
         for (number, result, count) in results {
             let entry = stats.entry(BackendKey::new(client, SERVICE, backend(*number), PORT)).or_default();
-            *entry = entry.with(*result, *count);
+            entry.connects = entry.connects.with(*result, *count);
         }
         self.now += Outliers::INTERVAL;
         self.outliers.observe(self.now, &stats);

@@ -121,6 +121,7 @@ pub struct RequestCount {
 /// A request that waits for its response.
 pub(super) struct Pending {
     pub(super) verdict: Verdict,
+    packet: Intercepted,
     since: Instant,
     event: Option<Box<RequestEvent>>,
 }
@@ -171,9 +172,21 @@ impl Connection {
         allowing: Option<(&RuleList, &dyn Display)>,
         details: impl FnOnce() -> Details,
     ) -> Pending {
+        self.begin_at(self.packet, verdict, access, allowing, details)
+    }
+
+    /// `packet` has the backend that the proxy has selected.
+    pub(super) fn begin_at(
+        &self,
+        packet: Intercepted,
+        verdict: Verdict,
+        access: &Access,
+        allowing: Option<(&RuleList, &dyn Display)>,
+        details: impl FnOnce() -> Details,
+    ) -> Pending {
         let since = Instant::now();
-        if !lock(&self.recorder).take_room(self.packet.pod(), verdict, since) {
-            return Pending { verdict, since, event: None };
+        if !lock(&self.recorder).take_room(packet.pod(), verdict, since) {
+            return Pending { verdict, packet, since, event: None };
         }
         let policies = match allowing {
             Some((list, _)) => Vec::from_iter(list.record.clone()),
@@ -183,7 +196,7 @@ impl Connection {
         let (time, rule) = (SystemTime::now(), allowing.map(|(_, rule)| rule.to_string()));
         let event = RequestEvent {
             time,
-            connection: self.packet,
+            connection: packet,
             verdict,
             policies,
             rule,
@@ -191,11 +204,11 @@ impl Connection {
             response: None,
         };
         lock(&self.recorder).push(event.clone());
-        Pending { verdict, since, event: Some(Box::new(event)) }
+        Pending { verdict, packet, since, event: Some(Box::new(event)) }
     }
 
     /// Notes the end of a request.
-    pub(super) fn end(&self, Pending { verdict, since, event }: Pending, outcome: Outcome) {
+    pub(super) fn end(&self, Pending { verdict, packet, since, event }: Pending, outcome: Outcome) {
         let (duration, mut recorder) = (since.elapsed(), lock(&self.recorder));
         if let Some(event) = event {
             recorder.push(RequestEvent {
@@ -204,7 +217,7 @@ impl Connection {
                 ..*event
             });
         }
-        recorder.count(self.packet, verdict == Verdict::Denied, outcome, duration);
+        recorder.count(packet, verdict == Verdict::Denied, outcome, duration);
     }
 }
 

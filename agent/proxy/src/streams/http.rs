@@ -2,12 +2,14 @@
 //!
 //! ```text
 //! client ─► hyper ─► request (pure): normalise, decide ─┬─► upstream ─► server
+//!                                                       ├─► balanced ─► a backend for each try
 //!                                                       └─► 400, 403
 //! ```
 //!
-//! - The server gets the version that the client speaks, and each request at most once.
+//! - The server gets the version that the client speaks, and each request at most once. Only a balanced service has retries.
 //! - Bodies are streamed. The proxy adds no header.
 
+mod balanced;
 mod client_stream;
 mod request;
 mod upstream;
@@ -23,35 +25,39 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Either, Full, Limited};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderMap, HeaderValue};
+use hyper::http::request::Parts;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
-use tokio::time::{interval_at, timeout};
+use tokio::time::{interval_at, sleep, timeout};
 
 use self::client_stream::ClientStream;
 use self::request::{Head, Refusal};
 use self::upstream::{Failure, Upstream};
+use super::balancer::{MAX_HEAD_BYTES, OpenRequest, SEND_BUFFER_BYTES, Try};
 use super::events::Pending;
 use super::quota::{Permit, Resource};
 use super::{Connection, Details, FIRST_REQUEST_TIMEOUT, Outcome};
 use crate::rules::{Access, Verdict};
+use crate::sockets::Intercepted;
 
-/// Limit for the headers of a request, and for a read of HTTP/1.
-const MAX_HEAD_BYTES: u32 = 64 << 10;
 const MAX_STREAMS: u32 = 256;
 /// What a side of HTTP/2 may send before the other one has taken it: on a stream, and on a connection.
 const LARGE_WINDOWS: [u32; 2] = [256 << 10, 2 << 20];
 /// The same beyond [`Resource::LargeWindows`]. One stream that stalls leaves room for others.
 const SMALL_WINDOWS: [u32; 2] = [32 << 10, 64 << 10];
-/// What a stream of HTTP/2 may queue for a side that does not read.
-const SEND_BUFFER_BYTES: usize = 32 << 10;
 /// So much of a refused body is read, for so long. With unread data, the kernel would reset the connection.
 const DISCARDED: (usize, Duration) = (1 << 20, Duration::from_secs(1));
 /// The status in flows if the client has left before the response, as in nginx.
 const CLIENT_LEFT: u16 = 499;
+/// How long a connection of HTTP/1 stays open once its service is no longer balanced. A response ends it sooner.
+const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How the requests begin that a service gets one by one, with the preface of HTTP/2.
+const BEGINNINGS: [&[u8]; 9] =
+    [b"GET ", b"POST", b"PUT ", b"DELE", b"HEAD", b"PATC", b"OPTI", b"TRAC", b"PRI "];
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -69,12 +75,27 @@ struct Exchange {
     session: Arc<Session>,
     pending: Option<(Pending, Outcome)>,
     _permit: Option<Permit>,
+    /// The backend and the service count it as open.
+    balanced: Option<(Try, OpenRequest)>,
+}
+
+/// What the response to a request has to know about it.
+#[derive(Clone, Copy)]
+struct Kind {
+    is_grpc: bool,
+    is_http1: bool,
+    expects_continue: bool,
 }
 
 /// The body of a response.
 struct Reply {
     body: Either<Incoming, Full<Bytes>>,
     exchange: Exchange,
+}
+
+/// Whether the first bytes of a connection, as many as there are, fit a request with a common method.
+pub(super) fn may_begin_request(first: &[u8]) -> bool {
+    BEGINNINGS.iter().any(|known| known.iter().zip(first).all(|(one, other)| one == other))
 }
 
 /// `first` are the bytes that were read from the client.
@@ -141,11 +162,17 @@ impl Session {
             }
             false
         };
+        let unbalanced = async {
+            self.connection.caller.as_ref()?.service_removed().await;
+            sleep(if has_goaway { Duration::ZERO } else { LAST_REQUEST_TIMEOUT }).await;
+            Some(())
+        };
         let is_idle = tokio::select! {
             biased;
             ended = &mut served => return ended.map_err(io::Error::other),
             () = self.upstream.ended() => false,
             () = self.connection.draining.cancelled(), if has_goaway => false,
+            Some(()) = unbalanced => false,
             true = idle => true,
         };
         close(served.as_mut());
@@ -156,51 +183,53 @@ impl Session {
 
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Reply>, Error> {
         self.has_requests.store(true, Relaxed);
-        let ((mut parts, body), access) = (request.into_parts(), self.connection.access());
-        let has_two_lengths = self.has_two_lengths.swap(false, Relaxed);
-        let checked = request::check(&access, &mut parts, has_two_lengths);
+        let (mut parts, body) = request.into_parts();
+        let (kind, has_two_lengths) = (Kind::of(&parts), self.has_two_lengths.swap(false, Relaxed));
+        if let Some(caller) = &self.connection.caller {
+            return Box::pin(self.balance(caller, (parts, body), has_two_lengths)).await;
+        }
+        let (packet, access) = (self.connection.packet, self.connection.access());
+        let (exchange, head, refusal) = self.begin(packet, &access, &mut parts, has_two_lengths);
+        if let Some(refusal) = refusal {
+            kind.discard(body).await;
+            return exchange.fail(Failure::Refuse(refusal), kind);
+        }
+        match self.forward(Request::from_parts(parts, body), head).await {
+            Ok(response) => Ok(exchange.reply(response.map(Either::Left), kind)),
+            Err(failure) => exchange.fail(failure, kind),
+        }
+    }
+
+    /// Checks a request to the server of `packet`, and reports it. Returns why it must not be sent, if so.
+    fn begin(
+        self: &Arc<Self>,
+        packet: Intercepted,
+        access: &Access,
+        parts: &mut Parts,
+        has_two_lengths: bool,
+    ) -> (Exchange, Head, Option<Refusal>) {
+        let checked = request::check(access, parts, has_two_lengths);
         let details = || {
-            Details::Http(checked.head.details(
-                &parts,
-                (&checked.mismatches, checked.refusal),
-                &self.connection.rules().settings.options,
-            ))
+            let options = &self.connection.rules().settings.options;
+            Details::Http(checked.head.details(parts, (&checked.mismatches, checked.refusal), options))
         };
-        let pending =
-            self.connection.begin(&access, checked.rule.map(|(list, rule)| (list, rule as _)), details);
-        let (is_denied, refusal, head) = (pending.verdict == Verdict::Denied, checked.refusal, checked.head);
+        let (verdict, rule) =
+            (access.verdict(checked.rule.is_some()), checked.rule.map(|(list, rule)| (list, rule as _)));
+        let pending = Some((
+            self.connection.begin_at(packet, verdict, access, rule, details),
+            checked.head.outcome(CLIENT_LEFT),
+        ));
         let permit = self.connection.share.try_take(Resource::Requests);
-        let refusal = if is_denied { Some(refusal) } else { permit.is_none().then_some(Refusal::Overloaded) };
-        let (is_grpc, is_http1) = (request::is_grpc(&parts.headers), parts.version < Version::HTTP_2);
-        let mut exchange =
-            Exchange { session: self, pending: Some((pending, head.outcome(CLIENT_LEFT))), _permit: permit };
-        let mut response = if let Some(refusal) = refusal {
-            if is_http1 && !parts.headers.contains_key(EXPECT) {
-                let mut body = Limited::new(body, DISCARDED.0);
-                let _ = timeout(DISCARDED.1, async { while let Some(Ok(_)) = body.frame().await {} }).await;
-            }
-            refuse(refusal, is_grpc)
+        let refusal = if verdict == Verdict::Denied {
+            Some(checked.refusal)
         } else {
-            match exchange.session.forward(Request::from_parts(parts, body), head).await {
-                Ok(response) => response.map(Either::Left),
-                Err(Failure::Refuse(refusal)) => refuse(refusal, is_grpc),
-                Err(Failure::Abort(error)) => {
-                    exchange.set_status(StatusCode::BAD_GATEWAY);
-                    return Err(error);
-                }
-            }
+            permit.is_none().then_some(Refusal::Overloaded)
         };
-        let is_last =
-            exchange.session.connection.draining.is_cancelled() || refusal == Some(Refusal::AmbiguousLength);
-        if is_http1 && is_last && !exchange.session.upstream.is_upgraded() {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-        exchange.set_status(response.status());
-        // The status of gRPC is in the trailers, unless there is no body.
-        if exchange.set_grpc_status(response.headers()) || !is_grpc {
-            exchange.report();
-        }
-        Ok(response.map(|body| Reply { body, exchange }))
+        (
+            Exchange { session: Arc::clone(self), pending, _permit: permit, balanced: None },
+            checked.head,
+            refusal,
+        )
     }
 
     async fn forward(
@@ -210,18 +239,25 @@ impl Session {
     ) -> Result<Response<Incoming>, Failure> {
         let upgrade =
             request.extensions_mut().remove::<OnUpgrade>().filter(|_| request::wants_tunnel(&request));
-        // The rules may change while the tunnel is open.
         let upgrade = upgrade.map(|upgrade| (upgrade, head, request.headers().clone()));
         let is_connect = request.method() == hyper::Method::CONNECT;
         let mut response = self.upstream.send(&self.connection.packet, request, upgrade.is_some()).await?;
-        if response.status() != StatusCode::SWITCHING_PROTOCOLS
-            && !(is_connect && response.status().is_success())
-        {
+        if opens_tunnel(response.status(), is_connect) {
+            self.open_tunnel(upgrade.ok_or(Failure::Refuse(Refusal::BadResponse))?, &mut response, None);
+        } else {
             self.upstream.stay();
-            return Ok(response);
         }
-        let (client, head, headers) = upgrade.ok_or(Failure::Refuse(Refusal::BadResponse))?;
-        let (session, server) = (Arc::clone(self), upgrade::on(&mut response));
+        Ok(response)
+    }
+
+    /// Joins both connections after the response. It keeps the request, because the rules may change while the tunnel is open.
+    fn open_tunnel(
+        self: &Arc<Self>,
+        (client, head, headers): (OnUpgrade, Head, HeaderMap),
+        response: &mut Response<Incoming>,
+        backend: Option<Intercepted>,
+    ) {
+        let (session, server) = (Arc::clone(self), upgrade::on(response));
         tokio::spawn(async move {
             let client = client.await.ok()?.downcast::<TokioIo<ClientStream>>().ok()?;
             let server = server.await.ok()?.downcast::<TokioIo<TcpStream>>().ok()?;
@@ -229,10 +265,39 @@ impl Session {
                 client.io.into_inner().into_parts(client.read_buf),
                 (server.io.into_inner(), server.read_buf),
             ];
-            let is_allowed = |access: &Access| !access.is_enforced() || head.allows_tunnel(access, &headers);
+            let is_allowed = |access: &Access| {
+                let of_backend = backend.map(|backend| session.connection.rules().for_backend(&backend));
+                let access = of_backend.as_ref().unwrap_or(access);
+                !access.is_enforced() || head.allows_tunnel(access, &headers)
+            };
             session.connection.tunnel(sides, is_allowed).await.ok()
         });
-        Ok(response)
+    }
+}
+
+fn opens_tunnel(status: StatusCode, is_connect: bool) -> bool {
+    status == StatusCode::SWITCHING_PROTOCOLS || is_connect && status.is_success()
+}
+
+impl Kind {
+    fn of(request: &Parts) -> Self {
+        let Parts { headers, version, .. } = request;
+        Self {
+            is_grpc: request::is_grpc(headers),
+            is_http1: *version < Version::HTTP_2,
+            expects_continue: headers.contains_key(EXPECT),
+        }
+    }
+
+    /// Reads the body of a request that no server gets, so that its connection can go on.
+    async fn discard(self, body: impl Body<Error: Into<Error>> + Unpin) {
+        if self.is_http1 && !self.expects_continue {
+            let mut body = Limited::new(body, DISCARDED.0);
+            let _ = timeout(DISCARDED.1, async {
+                while body.frame().await.is_some_and(|frame| frame.is_ok()) {}
+            })
+            .await;
+        }
     }
 }
 
@@ -255,6 +320,42 @@ fn refuse(refusal: Refusal, is_grpc: bool) -> Response<Either<Incoming, Full<Byt
 }
 
 impl Exchange {
+    /// Ends a request that has no response of a server.
+    fn fail(mut self, failure: Failure, kind: Kind) -> Result<Response<Reply>, Error> {
+        match failure {
+            Failure::Refuse(refusal) => {
+                let mut response = refuse(refusal, kind.is_grpc);
+                if kind.is_http1 && refusal == Refusal::AmbiguousLength {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok(self.reply(response, kind))
+            }
+            Failure::Abort(error) => {
+                self.set_status(StatusCode::BAD_GATEWAY);
+                Err(error)
+            }
+        }
+    }
+
+    fn reply(mut self, mut response: Response<Either<Incoming, Full<Bytes>>>, kind: Kind) -> Response<Reply> {
+        let Session { connection, upstream, .. } = &*self.session;
+        let is_last = connection.draining.is_cancelled()
+            || connection.caller.as_ref().is_some_and(|caller| caller.is_removed());
+        if kind.is_http1
+            && is_last
+            && !upstream.is_upgraded()
+            && response.status() != StatusCode::SWITCHING_PROTOCOLS
+        {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        self.set_status(response.status());
+        // The status of gRPC is in the trailers, unless there is no body.
+        if self.set_grpc_status(response.headers()) || !kind.is_grpc {
+            self.report();
+        }
+        response.map(|body| Reply { body, exchange: self })
+    }
+
     fn set_status(&mut self, new: StatusCode) {
         if let Some((_, Outcome::Http { status, .. })) = &mut self.pending {
             *status = new.as_u16();
@@ -268,6 +369,11 @@ impl Exchange {
         let code = |value: &HeaderValue| value.to_str().ok()?.parse().ok().filter(|code| *code <= 16);
         *grpc_status = headers.get("grpc-status").map(|value| code(value).unwrap_or(UNKNOWN));
         grpc_status.is_some()
+    }
+
+    /// Whether the response so far says that the server has failed.
+    fn has_failed(&self) -> bool {
+        self.pending.as_ref().is_some_and(|(_, outcome)| outcome.is_failure())
     }
 
     fn report(&mut self) {

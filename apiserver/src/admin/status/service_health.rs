@@ -36,7 +36,7 @@ pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<
         counts.into_iter().map(|(cluster, count)| (cluster.to_string(), count)).collect()
     };
     let health = sums(reports).into_iter().map(|(name, sum)| {
-        let ConnectErrors { refused, unanswered, stalled, failed } = sum.errors;
+        let ConnectErrors { refused, unanswered, stalled, failed, server_errors } = sum.errors;
         let ejected = sum.ejected.into_iter().map(|(address, Ejection { cluster, cause })| EjectedBackend {
             address: address.to_string(),
             cluster: cluster.to_string(),
@@ -49,6 +49,7 @@ pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<
             unanswered,
             stalled,
             failed,
+            server_errors,
             failing: sum.has_too_many_errors,
             open: by_name(sum.open),
             ejected: ejected.collect(),
@@ -59,7 +60,7 @@ pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<
 
 pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
     for (name, sum) in sums(reports) {
-        let ConnectErrors { refused, unanswered, stalled, failed } = sum.errors;
+        let ConnectErrors { refused, unanswered, stalled, failed, .. } = sum.errors;
         if sum.has_too_many_errors {
             let all = sum.accepted.values().fold(failed, |all, count| all.saturating_add(*count));
             let effect = match failed.saturating_add(stalled) {
@@ -67,7 +68,7 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                 failed => format!("{failed} of {all} connections failed"),
             };
             let cause = match (refused, unanswered) {
-                (0, 0) => "it had no backend, or all were at their max-connections".to_owned(),
+                (0, 0) => "it had no backend, or was at its max-connections or max-requests".to_owned(),
                 _ => format!("{refused} tries were refused and {unanswered} not answered"),
             };
             problems.push(&checks::SERVICE_ERRORS, format!("service {name}: {effect} within 10 s; {cause}"));

@@ -31,7 +31,7 @@ pub(super) struct ServiceState {
 
 /// Returns the backends that are ready, but fail for real clients. They cannot take over.
 ///
-/// Silence may be a policy's answer to one client. It counts only if the backend's cluster accepts no connection at all.
+/// Silence may be a policy's answer to one client, and errors that to its requests. They count only if the backend's cluster accepts no connection at all.
 pub(super) fn failing_backends(
     reports: &BTreeMap<ObjectName, NodeReport>,
 ) -> BTreeSet<(NamespacedName, IpAddr)> {
@@ -42,7 +42,8 @@ pub(super) fn failing_backends(
     let ejected =
         services().flat_map(|(name, report)| report.ejected.iter().map(move |ejected| (name, ejected)));
     let failing = ejected.filter(|(name, (_, ejection))| {
-        ejection.cause != EjectionCause::Unanswered || !accepting.contains(&(*name, &ejection.cluster))
+        !matches!(ejection.cause, EjectionCause::Unanswered | EjectionCause::ServerErrors)
+            || !accepting.contains(&(*name, &ejection.cluster))
     });
     failing.map(|(name, (address, _))| (name.clone(), address.ip())).collect()
 }

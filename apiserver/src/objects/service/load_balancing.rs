@@ -1,13 +1,17 @@
 //! Load balancing settings of a service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use landbridge_kvstore_schema::{BalanceAlgorithm, ClusterName, LoadBalancing};
+use landbridge_kvstore_schema::{
+    BalanceAlgorithm, ClusterName, LoadBalancing, RequestAlgorithm, RequestBalancing,
+};
 
 use super::types;
 use crate::objects::annotations::{
     ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, FORWARDING_MODE, MAX_CONNECTIONS, MAX_EJECTED,
-    MAX_ERRORS, MIN_HEALTHY, ORDER, SLOW_START, WEIGHTS,
+    MAX_ERRORS, MAX_REQUESTS, MIN_HEALTHY, ORDER, PER_REQUEST, REQUEST_ALGORITHM, REQUEST_TIMEOUT,
+    RETRY_CODES, SLOW_START, TRY_TIMEOUT, WEIGHTS,
 };
 use crate::objects::fields::{FieldError, FieldPath, Warnings};
 use crate::objects::service_policy::{self, FailoverSettings};
@@ -15,6 +19,11 @@ use crate::objects::service_policy::{self, FailoverSettings};
 /// Default and maximum timeout of Kubernetes (`SessionAffinityConfig`).
 const DEFAULT_TIMEOUT_SECONDS: i32 = 10_800;
 const MAX_TIMEOUT_SECONDS: i32 = 86_400;
+/// The values of `appProtocol` for HTTP without TLS: those of Kubernetes (KEP-3726), and those that Istio has made common.
+const HTTP_PROTOCOLS: [&str; 6] = ["http", "http2", "h2c", "grpc", "kubernetes.io/h2c", "kubernetes.io/ws"];
+/// The annotations that only apply with [`PER_REQUEST`].
+pub(super) const REQUEST_SETTINGS: [&str; 5] =
+    [REQUEST_ALGORITHM, REQUEST_TIMEOUT, TRY_TIMEOUT, RETRY_CODES, MAX_REQUESTS];
 
 /// Reads annotations and `spec.sessionAffinity`. Invalid annotations are ignored with a warning.
 ///
@@ -40,7 +49,88 @@ pub(super) fn load_balancing(
     };
     let session_affinity_seconds = session_affinity_seconds(spec)?;
     let forwarding_mode = annotation(annotations, warnings, FORWARDING_MODE, str::parse);
-    Ok(LoadBalancing { algorithm, session_affinity_seconds, forwarding_mode, ..LoadBalancing::default() })
+    let per_request =
+        request_balancing(spec, session_affinity_seconds > 0, annotations, warnings).map(Box::new);
+    Ok(LoadBalancing {
+        algorithm,
+        session_affinity_seconds,
+        forwarding_mode,
+        per_request,
+        ..LoadBalancing::default()
+    })
+}
+
+/// Returns the settings for balancing per request, if the service asks for it and can have it.
+fn request_balancing(
+    spec: &types::ServiceSpec,
+    has_affinity: bool,
+    annotations: &BTreeMap<String, String>,
+    warnings: &mut Warnings,
+) -> Option<RequestBalancing> {
+    let is_enabled =
+        annotation(annotations, warnings, PER_REQUEST, |text| match &*text.to_ascii_lowercase() {
+            "enabled" if has_affinity => {
+                Err("with sessionAffinity, a client keeps its backend; remove one of them".to_owned())
+            }
+            "enabled" if spec.cluster_ip.as_deref() == Some("None") => {
+                Err("clients of a headless service connect to its pods; give it a cluster IP".to_owned())
+            }
+            "enabled" => Ok(true),
+            "disabled" => Ok(false),
+            _ => Err(format!("invalid value {text:?}, use enabled or disabled")),
+        });
+    for name in REQUEST_SETTINGS.into_iter().filter(|_| !annotations.contains_key(PER_REQUEST)) {
+        annotation::<()>(annotations, warnings, name, |_| Err(format!("it needs {PER_REQUEST}: enabled")));
+    }
+    is_enabled.filter(|is_enabled| *is_enabled)?;
+    let algorithm = |text: &str| match &*text.to_ascii_lowercase().replace('-', "_") {
+        "round_robin" => Ok(RequestAlgorithm::RoundRobin),
+        "least_request" => Ok(RequestAlgorithm::LeastRequest),
+        "random" => Ok(RequestAlgorithm::Random),
+        _ => Err(format!("invalid algorithm {text:?}, use round_robin, least_request or random")),
+    };
+    let limit = |text: &str| {
+        let limit = text.trim().parse().ok().filter(|limit| (1..=4096).contains(limit));
+        limit.ok_or_else(|| format!("invalid value {text:?}, use 1 to 4096"))
+    };
+    let is_opaque = |port: &&types::ServicePort| {
+        let is_http = |name: &str| HTTP_PROTOCOLS.iter().any(|known| name.eq_ignore_ascii_case(known));
+        matches!(port.protocol.as_deref(), None | Some("TCP"))
+            && !port.app_protocol.as_deref().is_none_or(is_http)
+    };
+    let opaque_ports = spec.ports.iter().flatten().filter(is_opaque);
+    Some(RequestBalancing {
+        algorithm: annotation(annotations, warnings, REQUEST_ALGORITHM, algorithm).unwrap_or_default(),
+        opaque_ports: opaque_ports.filter_map(|port| port.port?.try_into().ok()).collect(),
+        timeout_millis: annotation(annotations, warnings, REQUEST_TIMEOUT, millis).unwrap_or_default(),
+        try_timeout_millis: annotation(annotations, warnings, TRY_TIMEOUT, millis).unwrap_or_default(),
+        retry_codes: annotation(annotations, warnings, RETRY_CODES, statuses).unwrap_or_default(),
+        max_requests: annotation(annotations, warnings, MAX_REQUESTS, limit)
+            .unwrap_or(RequestBalancing::default().max_requests),
+    })
+}
+
+fn millis(text: &str) -> Result<u32, String> {
+    let is_valid = |time: &Duration| {
+        time.is_zero() || (Duration::from_millis(1)..=Duration::from_hours(24)).contains(time)
+    };
+    let millis = humantime::parse_duration(text.trim())
+        .ok()
+        .filter(is_valid)
+        .and_then(|time| time.as_millis().try_into().ok());
+    millis.ok_or_else(|| {
+        format!("invalid value {text:?}, use 1ms to 24h such as 500ms or 2s, or 0s for no limit")
+    })
+}
+
+fn statuses(text: &str) -> Result<BTreeSet<u16>, String> {
+    let status = |text: &str| {
+        let status = text.parse().ok().filter(|status| (400..600).contains(status));
+        status.ok_or_else(|| {
+            format!("invalid status {text:?}, use numbers from 400 to 599, separated by commas")
+        })
+    };
+    text.split(',').map(str::trim).filter(|text| !text.is_empty()).map(status).collect()
 }
 
 /// Reads the annotations for failover between clusters. Invalid ones are ignored with a warning.
@@ -116,4 +206,56 @@ fn session_affinity_seconds(spec: &types::ServiceSpec) -> Result<u32, FieldError
         let path = path.field("sessionAffinityConfig").field("clientIP").field("timeoutSeconds");
         path.error(format!("invalid timeout {seconds}, use 1 to {MAX_TIMEOUT_SECONDS} seconds"))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn read(spec: Value, annotations: Value) -> (Option<RequestBalancing>, Vec<String>) {
+        let (spec, annotations) =
+            (serde_json::from_value(spec).unwrap(), serde_json::from_value(annotations).unwrap());
+        let mut warnings = Warnings::new();
+        let found = load_balancing(&spec, &annotations, &mut warnings).unwrap().per_request;
+        (found.map(|found| *found), warnings.into_iter().map(|warning| warning.message).collect())
+    }
+
+    #[test]
+    fn a_wrong_setting_for_requests_leaves_the_others() {
+        let ports = json!([{"port": 80}, {"port": 81, "appProtocol": "GRPC"}, {"port": 443, "appProtocol": "https"},
+            {"port": 80, "protocol": "UDP", "appProtocol": "quic"}]);
+        let annotations = json!({PER_REQUEST: "enabled", REQUEST_ALGORITHM: "least_request", REQUEST_TIMEOUT: "1s 500ms",
+            TRY_TIMEOUT: "2", RETRY_CODES: "502, 503", MAX_REQUESTS: "0"});
+        let (found, warnings) = read(json!({"ports": ports}), annotations);
+        let expected = RequestBalancing {
+            algorithm: RequestAlgorithm::LeastRequest,
+            opaque_ports: [443].into(),
+            timeout_millis: 1500,
+            retry_codes: [502, 503].into(),
+            ..RequestBalancing::default()
+        };
+        assert_eq!(found, Some(expected));
+        assert!(
+            matches!(&warnings[..], [time, limit] if time.contains("\"2\"") && limit.contains("\"0\"")),
+            "{warnings:?}"
+        );
+    }
+
+    #[test]
+    fn settings_for_requests_without_an_effect_are_named() {
+        for (spec, annotations, advice) in [
+            (json!({}), json!({TRY_TIMEOUT: "1s"}), "needs service.cilium.io/lb-l7"),
+            (json!({}), json!({PER_REQUEST: "true"}), "use enabled"),
+            (json!({"sessionAffinity": "ClientIP"}), json!({PER_REQUEST: "enabled"}), "remove one"),
+            (json!({"clusterIP": "None"}), json!({PER_REQUEST: "enabled"}), "give it a cluster IP"),
+        ] {
+            let (found, warnings) = read(spec, annotations);
+            assert!(
+                found.is_none() && matches!(&warnings[..], [only] if only.contains(advice)),
+                "{warnings:?}"
+            );
+        }
+    }
 }

@@ -11,11 +11,11 @@ use landbridge_kvstore_schema::{
 use super::cluster_ips::cluster_ips;
 use super::external::{ServiceType, external, external_ips, load_balancers, node_port, traffic_policy};
 use super::load_balancer::validation::load_balancer;
-use super::load_balancing::{failover_settings, load_balancing};
+use super::load_balancing::{REQUEST_SETTINGS, failover_settings, load_balancing};
 use super::types;
 use crate::objects::annotations::{
     AFFINITY, ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, GLOBAL, MAX_CONNECTIONS, MAX_EJECTED,
-    MAX_ERRORS, MIN_HEALTHY, ORDER, SHARED, SLOW_START, SYNC_SLICES, WEIGHTS,
+    MAX_ERRORS, MIN_HEALTHY, ORDER, PER_REQUEST, SHARED, SLOW_START, SYNC_SLICES, WEIGHTS,
 };
 use crate::objects::fields::{
     FieldError, FieldPath, Warnings, check_annotations, labels, namespaced_name, port, protocol,
@@ -58,10 +58,11 @@ impl Service {
             MAX_CONNECTIONS,
             MAX_EJECTED,
             MAX_ERRORS,
+            PER_REQUEST,
         ];
         check_annotations(
             &annotations,
-            &known,
+            &[&known[..], &REQUEST_SETTINGS].concat(),
             &[GLOBAL[0], GLOBAL[1], SHARED[0], SHARED[1], SYNC_SLICES],
             warnings,
         );

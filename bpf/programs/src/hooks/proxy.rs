@@ -6,6 +6,8 @@
 //!
 //! ingress   client ─► any hook ┈► pod_reply ┈► to_proxy ─► proxy ─► from_proxy ───────────► server
 //!           client ◄─ from_pod, with a mark ◄─ from_proxy ◄─ proxy ◄─ to_proxy ◄┈ from_pod ◄─ server
+//!
+//! service   client ─► from_pod ┈► pod_dnat ┈► to_proxy ─► proxy ─► as for egress, to the backend of each request
 //! ```
 //!
 //! - The proxy opens a second connection, with the address of the client and a port of its own. Both are tracked at the pod, and
@@ -21,11 +23,12 @@ use aya_ebpf::{
     macros::{btf_map, classifier, sk_lookup},
     programs::{SkLookupContext, TcContext},
 };
-use landbridge_bpf_maps::{Direction, Endpoint, Proxy, Reason, Step, TracePoint, identity};
+use landbridge_bpf_maps::{Direction, Endpoint, Proxy, Reason, ServiceKey, Step, TracePoint, identity};
 use landbridge_bpf_verdict::{
-    Connections, ConntrackStatus, Flow, Fragments, Scope,
+    Connections, ConntrackStatus, Flow, Fragments, Scope, balancing,
     conntrack::{is_syn, to_nanoseconds},
     packet::protocol,
+    service_nat::{hairpin_address, request_key, service_key},
 };
 
 use crate::packet::events::trace;
@@ -34,7 +37,8 @@ use crate::packet::frame::{
 };
 use crate::packet::policy::{check_endpoint, check_endpoint_global, to_status};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
-use crate::state::connections::set_proxied;
+use crate::services::service;
+use crate::state::connections::{clear_proxied, set_proxied};
 use crate::state::metrics::count;
 use crate::state::proxy::{
     apply_proxy_rules, has_proxy_rules, is_proxy_alive, proxy_interface, take_from_budget,
@@ -120,6 +124,58 @@ pub extern "C" fn route_from_pod(
     status | (status & PROXIED) * (NEEDS_PROXY / PROXIED)
 }
 
+/// Returns 1 if a packet of the pod with this tag goes to the proxy, which selects the backends of its requests. Without a proxy,
+/// new connections get a backend like those of other services.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_for_balancer(skb: *mut __sk_buff, flow: *mut Flow, tag: u32) -> u64 {
+    // SAFETY: null or valid (see `tables`), and not aliased.
+    let Some(flow) = (unsafe { flow.as_mut() }) else { return 0 };
+    let is_of_pod = mark(&TcContext::new(skb)) != FROM_PROXY;
+    if !is_of_pod || flow.protocol != protocol::TCP || flow.is_error() || Maps.fill_in_ports(flow).is_err() {
+        return 0;
+    }
+    let is_known = is_with_proxy_global(flow, tag);
+    if !is_syn(flow) {
+        return is_known;
+    }
+    if is_per_request_global(flow) != 0 && is_proxy_alive(flow) {
+        return 1;
+    }
+    if is_known != 0 {
+        // An earlier connection had the same ports.
+        clear_proxied(flow, tag);
+    }
+    0
+}
+
+/// See [`balancing::is_with_proxy`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_with_proxy_global(flow: *const Flow, tag: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    unsafe { flow.as_ref() }.is_some_and(|flow| balancing::is_with_proxy(&Maps, flow, tag as u16)).into()
+}
+
+/// Whether a packet goes to a service that is balanced per request.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_per_request_global(flow: *const Flow) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let found = service(&service_key(&request_key(flow, 0), ServiceKey::INTERNAL));
+    // SAFETY: the kernel keeps the entry while the program runs.
+    found.is_some_and(|service| unsafe { (*service).is_per_request } != 0).into()
+}
+
+/// See [`balancing::track`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn track_balanced_global(flow: *const Flow, tag: u32) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    unsafe { flow.as_ref() }.is_some_and(|flow| balancing::track(&Maps, flow, tag as u16)).into()
+}
+
 #[inline(always)]
 fn set_destination(ctx: &TcContext, mac: [u8; 6]) -> Result<(), Reason> {
     set_host_packet(ctx)?;
@@ -148,6 +204,15 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
     let is_query = direction == OUT as u32 && flow.protocol == protocol::UDP;
     if is_query && endpoint(&flow.source).is_some_and(|sender| !take_from_budget(sender, &flow)) {
         return Reason::RATE_LIMITED.0.into();
+    }
+    if mark & Proxy::BALANCED != 0 {
+        let tag = u32::from(mark as u16);
+        if Maps.fill_in_ports(&mut flow).is_err() || track_balanced_global(&raw const flow, tag) == 0 {
+            return Reason::CONNECTION_NOT_TRACKED.0.into();
+        }
+        if is_syn(&flow) {
+            set_proxied(&raw const flow, tag, OUT as u32);
+        }
     }
     ctx.set_mark(mark);
     set_destination(&ctx, Proxy::MAC).map_or_else(|reason| reason.0.into(), |()| 0)
@@ -203,8 +268,10 @@ fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Out
         return Err(Dropped { reason: Reason::UNKNOWN_TARGET, direction: IN });
     };
     let client = identity_of(&flow.source);
-    // Only the tunnel header had the identity that they have allowed. The node is always allowed.
-    let peer = if has_proxy_rules(server, IN as u32) || !is_syn(flow) { identity::HOST } else { client };
+    // Only the tunnel header had the identity that they have allowed. The node is always allowed, and so is the pod itself.
+    let is_own = flow.source == hairpin_address(&flow.source);
+    let peer =
+        if has_proxy_rules(server, IN as u32) || !is_syn(flow) || is_own { identity::HOST } else { client };
     let status = to_status(check_endpoint_global(server, 1, flow, peer)).or_drop(IN)?;
     if !status.contains(ConntrackStatus::PROXIED) {
         set_proxied(flow, server.tag().into(), IN as u32);

@@ -110,9 +110,11 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     // SAFETY: the helper takes the context.
     let is_of_pod = || unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != namespace();
     let found = if is_for_host_sockets_only() && is_of_pod() { None } else { find_service(&mut key) };
-    // The socket has no source address yet, so allowed sources are checked in the packets of the pod.
+    // The socket has no source address yet, so allowed sources are checked in the packets of the pod. Those also find the proxy.
     // SAFETY: the kernel keeps the service's entry while the program runs.
-    let found = found.filter(|service| unsafe { (**service).is_restricted } == 0 || !is_of_pod());
+    let found = found.filter(
+        |service| unsafe { (**service).is_restricted | (**service).is_per_request } == 0 || !is_of_pod(),
+    );
     let Some(service) = found else {
         forget_old_service(ctx, &called, protocol, connects);
         return PROCEED;

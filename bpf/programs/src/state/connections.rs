@@ -481,6 +481,18 @@ pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn set_proxied(flow: *const Flow, tag: u32, direction: u32) -> u64 {
+    set_flags(flow, tag, direction, ConnectionEntry::PROXIED)
+}
+
+/// The reverse of [`set_proxied`], for a connection that a pod has opened.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn clear_proxied(flow: *const Flow, tag: u32) -> u64 {
+    set_flags(flow, tag, Direction::Egress as u32, 0)
+}
+
+#[inline(always)]
+fn set_flags(flow: *const Flow, tag: u32, direction: u32, flags: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
     let key = ConnectionKey { direction: direction as u8, ..flow.connection(Direction::Egress, tag as u16) };
@@ -489,7 +501,7 @@ pub extern "C" fn set_proxied(flow: *const Flow, tag: u32, direction: u32) -> u6
     };
     if let Some(connection) = CONNECTIONS.get_ptr_mut((slots.first + slot as u64) as u32) {
         // SAFETY: the kernel keeps the entry while the program runs.
-        unsafe { (&raw mut (*connection).flags).write_volatile(ConnectionEntry::PROXIED) };
+        unsafe { (&raw mut (*connection).flags).write_volatile(flags) };
     }
     0
 }

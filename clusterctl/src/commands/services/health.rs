@@ -18,6 +18,7 @@ pub(crate) struct Health {
     unanswered: u64,
     stalled: u64,
     failed: u64,
+    server_errors: u64,
     /// By the cluster of the backend.
     pub(crate) open: BTreeMap<String, u64>,
     /// Addresses by cluster.
@@ -45,6 +46,7 @@ impl Health {
             sum.unanswered += view.unanswered;
             sum.stalled += view.stalled;
             sum.failed += view.failed;
+            sum.server_errors += view.server_errors;
             for backend in &view.ejected {
                 sum.ejected.entry(backend.cluster.clone()).or_default().insert(backend.address.clone());
             }
@@ -65,7 +67,12 @@ impl Health {
 
     /// Such as `12 refused, 3 unanswered`.
     pub(crate) fn bad_tries(&self) -> String {
-        let kinds = [(self.refused, "refused"), (self.unanswered, "unanswered"), (self.stalled, "stalled")];
+        let kinds = [
+            (self.refused, "refused"),
+            (self.unanswered, "unanswered"),
+            (self.stalled, "stalled"),
+            (self.server_errors, "server errors"),
+        ];
         list(kinds.into_iter().filter(|(count, _)| *count > 0).map(|(count, kind)| format!("{count} {kind}")))
     }
 

@@ -200,6 +200,8 @@ pub struct FailoverReport {
 }
 
 /// What has become of the TCP connections from one node to a service. The counts are those of the last ten seconds.
+///
+/// If the proxy balances its requests, each of them counts like a connection, except in `open`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ServiceReport {
@@ -238,6 +240,9 @@ pub struct ConnectErrors {
     pub stalled: u64,
     /// Connections that no backend has accepted, so that their client has noticed.
     pub failed: u64,
+    /// Requests that a backend has answered with an error of its own, or not at all because it has closed the connection.
+    #[serde(skip_serializing_if = "is_default")]
+    pub server_errors: u64,
 }
 
 impl std::ops::AddAssign for ConnectErrors {
@@ -246,6 +251,7 @@ impl std::ops::AddAssign for ConnectErrors {
         self.unanswered = self.unanswered.saturating_add(other.unanswered);
         self.stalled = self.stalled.saturating_add(other.stalled);
         self.failed = self.failed.saturating_add(other.failed);
+        self.server_errors = self.server_errors.saturating_add(other.server_errors);
     }
 }
 
@@ -263,6 +269,7 @@ pub enum EjectionCause {
     Refused,
     Unanswered,
     Stalled,
+    ServerErrors,
 }
 
 impl EjectionCause {
@@ -272,6 +279,7 @@ impl EjectionCause {
             Self::Refused => "refuses connections",
             Self::Unanswered => "does not answer",
             Self::Stalled => "accepts connections but does not respond",
+            Self::ServerErrors => "answers requests with errors",
         }
     }
 }

@@ -21,7 +21,9 @@ pub use external_access::{ExternalAccess, NodePortRange, TrafficPolicy};
 pub use failover::{Failover, PassiveHealth, stopped_fault_key};
 pub use kafka_api::KafkaApi;
 pub use layer7::{HeaderMatch, HttpRule, KafkaRole, KafkaRule, Layer7Rules, Mismatch};
-pub use load_balancing::{BalanceAlgorithm, ForwardingMode, LoadBalancing};
+pub use load_balancing::{
+    BalanceAlgorithm, ForwardingMode, LoadBalancing, RequestAlgorithm, RequestBalancing,
+};
 pub use pod::{HostPort, LocalPod, RateLimits};
 pub use policy::{
     DnsRule, Entity, IcmpType, LabelExpression, LabelKey, LabelOperator, PeerReference, Policy, PolicyPeer,

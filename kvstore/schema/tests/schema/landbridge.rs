@@ -114,6 +114,7 @@ fn service_json_is_stable() {
         weights: BTreeMap::from([(cluster("b"), 10)]),
         failover: Failover { order: vec![cluster("local"), cluster("b")], ..Failover::default() },
         forwarding_mode: None,
+        per_request: None,
     };
     let balanced = LocalService { balance, ..LocalService::default() };
     let text = r#""balance":{"algorithm":"round-robin","sessionAffinitySeconds":600,"weights":{"b":10},"failover":{"order":["local","b"]}}"#;

@@ -6,7 +6,7 @@ use landbridge_bpf_maps::{Address, Backend, Reason};
 use landbridge_kvstore_schema::{ClusterName, LocalPort, LocalService, NamespacedName, Protocol};
 
 use super::first_packet::service_at;
-use super::{Destination, LiveMaps, Question, Step, StepKind};
+use super::{Destination, LiveMaps, Question, Sender, Step, StepKind};
 use crate::maps::protocol_numbers;
 use crate::nodes::ipcache::node_of;
 use crate::policy::port_text;
@@ -112,7 +112,12 @@ impl Mesh {
         }
         let targets = wanted.iter().map(|backend| (backend.address, u16::from_be_bytes(backend.port)));
         let text = format!("{title} has {}", self.count_backends(&wanted));
-        (vec![Step::passed(StepKind::Service, text)], targets.collect())
+        let mut steps = vec![Step::passed(StepKind::Service, text)];
+        if found.settings.is_per_request && question.sender != Sender::Node {
+            let text = "the proxy of the node selects one of them for each request".to_owned();
+            steps.push(Step::passed(StepKind::Service, text));
+        }
+        (steps, targets.collect())
     }
 
     fn service(

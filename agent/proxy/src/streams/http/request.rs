@@ -33,6 +33,10 @@ pub(super) enum Refusal {
     Overloaded,
     Unreachable,
     BadResponse,
+    NoBackend,
+    TooManyRequests,
+    Timeout,
+    Interrupted,
 }
 
 /// The parts of a request that rules look at, besides its headers.
@@ -71,6 +75,20 @@ impl Refusal {
                 (StatusCode::SERVICE_UNAVAILABLE, 14, "The proxy of the node cannot reach the server")
             }
             Self::BadResponse => (StatusCode::BAD_GATEWAY, 14, "The response of the server is invalid"),
+            Self::NoBackend => (StatusCode::SERVICE_UNAVAILABLE, 14, "The service has no backend"),
+            Self::TooManyRequests => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                14,
+                "The client has more open requests than the max-requests of the service",
+            ),
+            Self::Timeout => (
+                StatusCode::GATEWAY_TIMEOUT,
+                4,
+                "The server has not responded within the timeout of the service",
+            ),
+            Self::Interrupted => {
+                (StatusCode::BAD_GATEWAY, 14, "The connection to the server has ended before the response")
+            }
         }
     }
 }

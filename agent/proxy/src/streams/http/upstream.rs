@@ -52,6 +52,11 @@ impl Upstream {
         self.state.is_connected.load(Relaxed)
     }
 
+    /// Notes that the requests take pooled connections instead.
+    pub(super) fn set_connected(&self) {
+        self.state.is_connected.store(true, Relaxed);
+    }
+
     pub(super) fn is_upgraded(&self) -> bool {
         self.state.is_upgraded.load(Relaxed)
     }

@@ -162,12 +162,14 @@ const VALUES: [(&str, &str); 23] = [
 ];
 
 /// The annotations of Cilium that Landbridge reads.
-const READ_ANNOTATIONS: [&str; 12] = [
+const READ_ANNOTATIONS: [&str; 14] = [
     "service.cilium.io/global",
     "service.cilium.io/forwarding-mode",
     "service.cilium.io/shared",
     "service.cilium.io/affinity",
     "service.cilium.io/lb-algorithm",
+    "service.cilium.io/lb-l7",
+    "service.cilium.io/lb-l7-algorithm",
     "service.cilium.io/global-sync-endpoint-slices",
     "io.cilium/global-service",
     "io.cilium/shared-service",

@@ -1,6 +1,6 @@
 //! Load balancing of a service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -33,11 +33,58 @@ pub struct LoadBalancing {
     /// `service.cilium.io/forwarding-mode`. `None` for that of the node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forwarding_mode: Option<ForwardingMode>,
+    /// `service.cilium.io/lb-l7`. With `None`, a connection keeps its backend.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub per_request: Option<Box<RequestBalancing>>,
 }
 
 impl LoadBalancing {
     /// Largest weight of a cluster.
     pub const MAX_WEIGHT: u32 = 1000;
+}
+
+/// How the proxy of a node distributes the HTTP requests of its pods.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RequestBalancing {
+    /// `service.cilium.io/lb-l7-algorithm`.
+    pub algorithm: RequestAlgorithm,
+    /// Ports of the service whose `appProtocol` is not HTTP. Their connections do not pass the proxy.
+    pub opaque_ports: BTreeSet<u16>,
+    /// Longest time until the head of the response, for all tries; 0 for none (`landbridge.io/request-timeout`).
+    pub timeout_millis: u32,
+    /// The same for a try that another one can follow (`landbridge.io/try-timeout`).
+    pub try_timeout_millis: u32,
+    /// An idempotent request is repeated after a response with one of these statuses (`landbridge.io/retry-codes`).
+    pub retry_codes: BTreeSet<u16>,
+    /// Limit for the open requests of one pod (`landbridge.io/max-requests`).
+    pub max_requests: u32,
+}
+
+/// The limit is that of Envoy's circuit breaker (`max_requests`).
+impl Default for RequestBalancing {
+    fn default() -> Self {
+        let (algorithm, opaque_ports, retry_codes) = Default::default();
+        Self {
+            algorithm,
+            opaque_ports,
+            timeout_millis: 0,
+            try_timeout_millis: 0,
+            retry_codes,
+            max_requests: 1024,
+        }
+    }
+}
+
+/// How the backend of a request is selected. All keep the weights of clusters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RequestAlgorithm {
+    #[default]
+    RoundRobin,
+    Random,
+    /// Of two backends in one cluster, the one with fewer open requests.
+    LeastRequest,
 }
 
 /// How the backend of a new connection is selected.

@@ -1,0 +1,213 @@
+//! The connections of one pod to one backend.
+
+use std::error::Error as _;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
+use hyper::rt::Executor;
+use hyper::{Request, Response, Version};
+use hyper_util::rt::TokioIo;
+use socket2::SockRef;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::Replay;
+use crate::sockets::Intercepted;
+use crate::streams::lock;
+
+/// Limit for the headers of a request, and for a read of HTTP/1.
+pub(in crate::streams) const MAX_HEAD_BYTES: u32 = 64 << 10;
+/// What a stream of HTTP/2 may queue for a side that does not read.
+pub(in crate::streams) const SEND_BUFFER_BYTES: usize = 32 << 10;
+/// The windows of HTTP/2, for a stream and for a connection. Streams that stall cannot use up the second.
+const WINDOWS: [u32; 2] = [128 << 10, (128 << 10) * MAX_STREAMS];
+/// Further streams get another connection. Servers should allow so many (RFC 9113, section 6.5.2).
+const MAX_STREAMS: u32 = 100;
+/// Node.js and Apache close an idle connection of HTTP/1 after 5 s. A request that crosses their FIN fails.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// A connection ends if the backend takes no data for so long, for example because a new policy drops it. Linux would try for a
+/// quarter of an hour. The value is that of gRPC (proposal A18).
+const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Why a try has no response.
+#[derive(Debug)]
+pub(in crate::streams) enum Fault {
+    /// The backend refuses the connection.
+    Refused,
+    /// It does not answer the SYN.
+    Unanswered,
+    /// It takes no more requests on a connection, and has not begun this one (RFC 9113, section 8.7).
+    Unprocessed,
+    /// Its connection has ended.
+    Died,
+    /// Its node no longer replies to probes.
+    Unreachable,
+    Timeout,
+    /// Its response is no HTTP.
+    Invalid,
+    /// The backend or the client has cancelled this request.
+    Reset(hyper::Error),
+}
+
+#[derive(Default)]
+pub(super) struct Pool {
+    /// With the time of their last response. Its body may still be on its way.
+    http1: Mutex<Vec<(http1::SendRequest<Replay>, Instant)>>,
+    /// Locked while a connection is opened, so that a burst of requests needs only one.
+    http2: tokio::sync::Mutex<Vec<(http2::SendRequest<Replay>, Stream)>>,
+    pub(super) unreachable: CancellationToken,
+    /// Ends all connections.
+    pub(super) lost: CancellationToken,
+}
+
+/// Each request on a connection of HTTP/2 holds a clone.
+pub(super) type Stream = Arc<()>;
+
+/// Runs the tasks of a connection, until it has ended or its node is lost.
+#[derive(Clone)]
+struct UntilLost(CancellationToken);
+
+impl Fault {
+    /// Whether another backend may get the request. One that a backend may have processed has to be idempotent.
+    pub(in crate::streams) const fn is_safe_to_repeat(&self, is_idempotent: bool) -> bool {
+        match self {
+            Self::Refused | Self::Unanswered | Self::Unprocessed => true,
+            Self::Died | Self::Unreachable | Self::Timeout => is_idempotent,
+            Self::Invalid | Self::Reset(_) => false,
+        }
+    }
+
+    fn of(error: hyper::Error) -> Self {
+        match error.source().and_then(|source| source.downcast_ref::<h2::Error>()) {
+            Some(cause) if cause.is_remote() && cause.reason() == Some(h2::Reason::REFUSED_STREAM) => {
+                Self::Unprocessed
+            }
+            Some(cause)
+                if cause.is_remote()
+                    && cause.is_go_away()
+                    && cause.reason() == Some(h2::Reason::NO_ERROR) =>
+            {
+                Self::Unprocessed
+            }
+            Some(cause) if cause.is_reset() => Self::Reset(error),
+            _ if error.is_user() => Self::Reset(error),
+            _ if error.is_parse() => Self::Invalid,
+            _ => Self::Died,
+        }
+    }
+}
+
+impl Pool {
+    /// Sends a request in the version of the client. `stream` gets what has to live as long as the response.
+    pub(super) async fn send(
+        &self,
+        packet: &Intercepted,
+        mut request: Request<Replay>,
+        connect_timeout: Duration,
+        stream: &mut Option<Stream>,
+    ) -> Result<Response<Incoming>, Fault> {
+        let is_http2 = request.version() == Version::HTTP_2;
+        loop {
+            let (sent, is_new) = if is_http2 {
+                let (mut sender, count, is_new) = self.in_time(connect_timeout, self.http2(packet)).await?;
+                *stream = Some(count);
+                (sender.try_send_request(request).await, is_new)
+            } else {
+                let idle = self.idle_http1();
+                let is_new = idle.is_none();
+                let mut sender = match idle {
+                    Some(sender) => sender,
+                    None => self.in_time(connect_timeout, self.open_http1(packet)).await?,
+                };
+                let sent = sender.try_send_request(request).await;
+                lock(&self.http1).extend(sent.is_ok().then(|| (sender, Instant::now())));
+                (sent, is_new)
+            };
+            let mut error = match sent {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            request = match error.take_message() {
+                // The connection had just ended.
+                Some(unsent) if !is_new => unsent,
+                Some(_) => return Err(Fault::Unprocessed),
+                None => return Err(Fault::of(error.into_error())),
+            };
+        }
+    }
+
+    /// Closes connections after their open requests: all, or those of HTTP/1 that are idle for too long.
+    pub(super) fn close(&self, now: Instant, all: bool) {
+        lock(&self.http1).retain(|(_, since)| !all && now < *since + IDLE_TIMEOUT);
+        if let Ok(mut connections) = self.http2.try_lock() {
+            connections.retain(|(sender, _)| !all && !sender.is_closed());
+        }
+    }
+
+    async fn in_time<T>(
+        &self,
+        limit: Duration,
+        opening: impl Future<Output = Result<T, Fault>>,
+    ) -> Result<T, Fault> {
+        let opened = self.unreachable.run_until_cancelled(timeout(limit, opening)).await;
+        opened.and_then(Result::ok).unwrap_or(Err(Fault::Unanswered))
+    }
+
+    fn idle_http1(&self) -> Option<http1::SendRequest<Replay>> {
+        let mut all = lock(&self.http1);
+        let at = all.iter().rposition(|(sender, _)| sender.is_ready())?;
+        Some(all.remove(at).0)
+    }
+
+    async fn open_http1(&self, packet: &Intercepted) -> Result<http1::SendRequest<Replay>, Fault> {
+        let mut builder = http1::Builder::new();
+        builder.writev(false).preserve_header_case(true).max_buf_size(MAX_HEAD_BYTES as usize);
+        let (sender, connection) =
+            Box::pin(builder.handshake(connect(packet).await?)).await.map_err(|_| Fault::Refused)?;
+        UntilLost(self.lost.clone()).execute(connection.with_upgrades());
+        Ok(sender)
+    }
+
+    /// Returns a connection with room for a stream, and whether it is new.
+    async fn http2(&self, packet: &Intercepted) -> Result<(http2::SendRequest<Replay>, Stream, bool), Fault> {
+        let mut all = self.http2.lock().await;
+        all.retain(|(sender, _)| !sender.is_closed());
+        if let Some((sender, streams)) =
+            all.iter().find(|(_, streams)| Arc::strong_count(streams) <= MAX_STREAMS as usize)
+        {
+            return Ok((sender.clone(), Arc::clone(streams), false));
+        }
+        let executor = UntilLost(self.lost.clone());
+        let mut builder = http2::Builder::new(executor.clone());
+        builder.max_send_buf_size(SEND_BUFFER_BYTES).max_header_list_size(MAX_HEAD_BYTES);
+        builder.initial_stream_window_size(WINDOWS[0]).initial_connection_window_size(WINDOWS[1]);
+        let (sender, connection) =
+            Box::pin(builder.handshake(connect(packet).await?)).await.map_err(|_| Fault::Refused)?;
+        executor.execute(connection);
+        let streams = Stream::default();
+        all.push((sender.clone(), Arc::clone(&streams)));
+        Ok((sender, streams, true))
+    }
+}
+
+async fn connect(packet: &Intercepted) -> Result<TokioIo<TcpStream>, Fault> {
+    let fault = |error: io::Error| {
+        if error.kind() == io::ErrorKind::TimedOut { Fault::Unanswered } else { Fault::Refused }
+    };
+    let stream = packet.connect().await.map_err(fault)?;
+    SockRef::from(&stream).set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT)).map_err(fault)?;
+    Ok(TokioIo::new(stream))
+}
+
+impl<F: Future + Send + 'static> Executor<F> for UntilLost {
+    fn execute(&self, task: F) {
+        // A token of its own, so that the tasks of a pool share no lock.
+        let lost = self.0.child_token();
+        // The requests get its error.
+        tokio::spawn(async move { drop(lost.run_until_cancelled(task).await) });
+    }
+}

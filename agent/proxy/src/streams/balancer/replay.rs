@@ -1,0 +1,170 @@
+//! The body of a request, which a later try can send again.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::HeaderMap;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+
+use crate::streams::lock;
+
+/// A request is not repeated once more of its body was sent.
+const MAX_BYTES: usize = 32 << 10;
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// A body that is streamed, and whose beginning is kept.
+pub(in crate::streams) struct Replay<B = Incoming> {
+    /// `None` for an empty body.
+    shared: Option<Arc<Mutex<Recording<B>>>>,
+    /// Only the reader with the highest number gets data.
+    number: u32,
+    /// How many bytes it has returned.
+    position: usize,
+    has_trailers: bool,
+}
+
+struct Recording<B> {
+    source: B,
+    len: Option<u64>,
+    /// A copy, because a part may hold a much larger buffer. `None` if there were too many, or an error.
+    bytes: Option<Vec<u8>>,
+    trailers: Option<HeaderMap>,
+    has_ended: bool,
+    reader: u32,
+}
+
+impl<B: Body> Replay<B> {
+    pub(in crate::streams) fn new(source: B) -> Self {
+        let shared = (!source.is_end_stream()).then(|| {
+            let (len, bytes) = (source.size_hint().exact(), Some(Vec::new()));
+            Arc::new(Mutex::new(Recording {
+                source,
+                len,
+                bytes,
+                trailers: None,
+                has_ended: false,
+                reader: 0,
+            }))
+        });
+        Self { shared, number: 0, position: 0, has_trailers: false }
+    }
+
+    /// Whether all that was read so far is kept.
+    pub(in crate::streams) fn can_repeat(&self) -> bool {
+        self.shared.as_ref().is_none_or(|shared| lock(shared).bytes.is_some())
+    }
+
+    /// Likewise, and then stops the present reader, which may be on another thread. So the next one gets the whole body.
+    pub(in crate::streams) fn rewind(&self) -> bool {
+        self.shared.as_ref().is_none_or(|shared| {
+            let recording = &mut *lock(shared);
+            recording.reader += u32::from(recording.bytes.is_some());
+            recording.bytes.is_some()
+        })
+    }
+
+    /// Returns a new reader, and stops the present one. Without [`Replay::rewind`], it may get only the rest of the body.
+    pub(in crate::streams) fn again(&self) -> Self {
+        let number = self.shared.as_ref().map_or(0, |shared| {
+            let recording = &mut *lock(shared);
+            recording.reader += 1;
+            recording.reader
+        });
+        Self { shared: self.shared.clone(), number, position: 0, has_trailers: false }
+    }
+}
+
+impl<B: Body<Data = Bytes, Error: Into<Error>> + Unpin> Body for Replay<B> {
+    type Data = Bytes;
+    type Error = Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        let Self { shared: Some(shared), number, position, has_trailers } = self.get_mut() else {
+            return Poll::Ready(None);
+        };
+        let recording = &mut *lock(shared);
+        if recording.reader != *number {
+            return Poll::Ready(Some(Err("a later try sends the request".into())));
+        }
+        let known = recording.bytes.as_ref().and_then(|bytes| bytes.get(*position..));
+        if let Some(known) = known.filter(|known| !known.is_empty()) {
+            *position += known.len();
+            return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(known)))));
+        }
+        while !recording.has_ended {
+            match ready!(Pin::new(&mut recording.source).poll_frame(context))
+                .map(|frame| frame.map(Frame::into_data))
+            {
+                Some(Ok(Ok(data))) => {
+                    *position += data.len();
+                    recording.bytes.take_if(|_| *position > MAX_BYTES);
+                    recording.bytes.iter_mut().for_each(|bytes| bytes.extend_from_slice(&data));
+                    return Poll::Ready(Some(Ok(Frame::data(data))));
+                }
+                Some(Ok(Err(other))) => recording.trailers = other.into_trailers().ok(),
+                Some(Err(error)) => {
+                    recording.bytes = None;
+                    return Poll::Ready(Some(Err(error.into())));
+                }
+                None => recording.has_ended = true,
+            }
+        }
+        let trailers = recording.trailers.clone().filter(|_| !std::mem::replace(has_trailers, true));
+        Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.shared.as_ref().is_none_or(|shared| {
+            let Recording { source, bytes, trailers, has_ended, reader, .. } = &*lock(shared);
+            *reader == self.number
+                && bytes.as_ref().is_none_or(|bytes| self.position >= bytes.len())
+                && (trailers.is_none() || self.has_trailers)
+                && (*has_ended || source.is_end_stream())
+        })
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let len = self.shared.as_ref().map_or(Some(0), |shared| lock(shared).len);
+        len.map_or_else(SizeHint::default, |len| {
+            SizeHint::with_exact(len.saturating_sub(self.position as u64))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use http_body_util::{BodyExt as _, Full};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_later_try_gets_all_of_the_body_and_an_earlier_one_no_more() {
+        let trailers = HeaderMap::from_iter([(hyper::header::ETAG, 7.into())]);
+        let last = std::future::ready(Some(Ok::<_, Infallible>(trailers.clone())));
+        let body = Replay::new(Box::pin(Full::new(Bytes::from("order")).with_trailers(last)));
+        let mut first = body.again();
+        assert_eq!(first.frame().await.unwrap().unwrap().into_data().unwrap(), "order");
+        for _ in 0..2 {
+            let all = body.again().collect().await.unwrap();
+            assert_eq!(all.trailers(), Some(&trailers));
+            assert_eq!(all.to_bytes(), "order");
+        }
+        assert!(!first.is_end_stream() && first.frame().await.unwrap().is_err());
+    }
+
+    #[tokio::test]
+    async fn a_large_body_can_be_repeated_only_until_it_is_read() {
+        let body = Replay::new(Full::new(Bytes::from(vec![0; MAX_BYTES + 1])));
+        assert!(body.can_repeat());
+        assert_eq!(body.again().collect().await.unwrap().to_bytes().len(), MAX_BYTES + 1);
+        assert!(!body.can_repeat() && !body.rewind());
+    }
+}

@@ -1,0 +1,30 @@
+//! Tracks the connections of pods to services whose backends the proxy selects for each request.
+//!
+//! - Only these connections are tracked with the address of a service. Policies apply to those of the proxy instead.
+//! - A connection stays with the proxy, or away from it, whatever the service says later.
+
+use landbridge_bpf_maps::{ConnectionEntry, Direction, identity};
+
+use crate::conntrack::{Connections, closed_flags, is_syn, to_nanoseconds};
+use crate::packet::Flow;
+
+/// Whether the pod with this tag has a connection to the proxy with the addresses and ports of a packet.
+#[inline(always)]
+pub fn is_with_proxy(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
+    let flags = tables.connection_flags(&flow.connection(Direction::Egress, tag), to_nanoseconds(flow.time));
+    flags.is_some_and(|flags| {
+        flags & (ConnectionEntry::PROXIED | ConnectionEntry::TRANSLATED) == ConnectionEntry::PROXIED
+    })
+}
+
+/// Tracks a packet to the proxy, so that its replies pass. Returns false if there is no room, or the connection has ended.
+#[inline(always)]
+pub fn track(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
+    let (key, now) = (flow.connection(Direction::Egress, tag), to_nanoseconds(flow.time));
+    let flags = closed_flags(flow, ConnectionEntry::CLOSED_BY_SOURCE);
+    if is_syn(flow) {
+        tables.create_connection(&key, identity::UNKNOWN, flags, now)
+    } else {
+        tables.update_connection(&key, flags, now).is_some()
+    }
+}
