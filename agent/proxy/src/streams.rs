@@ -16,6 +16,7 @@ mod events;
 mod http;
 mod kafka;
 mod quota;
+mod server_stream;
 mod tls;
 
 use std::io;

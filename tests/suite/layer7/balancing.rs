@@ -230,6 +230,24 @@ fn failing_backends_cost_no_request() {
 }
 
 #[test]
+fn a_response_before_the_end_of_an_upload_arrives() {
+    let Some(mut scene) = Scene::start("l7early", Flags::default(), " --encryption off") else { return };
+    // It closes with unread data, which resets the connection.
+    scene.serve_at(&PODS, ECHO, |mut stream| {
+        stream.read_exact(&mut vec![0; 200_000])?;
+        stream.write_all(b"HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n")
+    });
+    one_connection_reaches_all_backends(&mut scene);
+    let upload =
+        format!("POST / HTTP/1.1\r\nHost: web\r\nContent-Length: 9000000\r\n\r\n{}", "x".repeat(9_000_000));
+    for _ in 0..40 {
+        let mut client = scene.connect("client-a1", service(ECHO)[0]);
+        let response = client.send(upload.as_bytes()).or_else(|_| client.read()).unwrap();
+        assert_eq!(response.status(), 413, "{}", response.body);
+    }
+}
+
+#[test]
 fn keep_alive_clients_leave_a_drained_and_a_dead_cluster() {
     let Some(mut scene) = Scene::start("l7leave", Flags::default(), "") else { return };
     scene.serve_at(&PODS, HTTP, backend);

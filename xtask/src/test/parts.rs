@@ -163,6 +163,7 @@ const PARTS: &[Part] = &[
         Level::Full,
         &[Need::Setup(Extra::Layer7)],
         &[
+            "layer7::balancing::a_response_before_the_end_of_an_upload_arrives",
             "layer7::balancing::failing_backends_cost_no_request",
             "layer7::balancing::keep_alive_clients_leave_a_drained_and_a_dead_cluster",
             "layer7::balancing::policies_and_other_protocols_work_as_before",

@@ -40,6 +40,7 @@ use self::upstream::{Failure, Upstream};
 use super::balancer::{MAX_HEAD_BYTES, OpenRequest, SEND_BUFFER_BYTES, Try};
 use super::events::Pending;
 use super::quota::{Permit, Resource};
+use super::server_stream::ServerStream;
 use super::{Connection, Details, FIRST_REQUEST_TIMEOUT, Outcome};
 use crate::rules::{Access, Verdict};
 use crate::sockets::Intercepted;
@@ -260,10 +261,10 @@ impl Session {
         let (session, server) = (Arc::clone(self), upgrade::on(response));
         tokio::spawn(async move {
             let client = client.await.ok()?.downcast::<TokioIo<ClientStream>>().ok()?;
-            let server = server.await.ok()?.downcast::<TokioIo<TcpStream>>().ok()?;
+            let server = server.await.ok()?.downcast::<TokioIo<ServerStream>>().ok()?;
             let sides = [
                 client.io.into_inner().into_parts(client.read_buf),
-                (server.io.into_inner(), server.read_buf),
+                (server.io.into_inner().into_inner(), server.read_buf),
             ];
             let is_allowed = |access: &Access| {
                 let of_backend = backend.map(|backend| session.connection.rules().for_backend(&backend));

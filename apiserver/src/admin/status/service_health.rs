@@ -60,7 +60,7 @@ pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<
 
 pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
     for (name, sum) in sums(reports) {
-        let ConnectErrors { refused, unanswered, stalled, failed, .. } = sum.errors;
+        let ConnectErrors { refused, unanswered, stalled, failed, server_errors } = sum.errors;
         if sum.has_too_many_errors {
             let all = sum.accepted.values().fold(failed, |all, count| all.saturating_add(*count));
             let effect = match failed.saturating_add(stalled) {
@@ -68,6 +68,9 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                 failed => format!("{failed} of {all} connections failed"),
             };
             let cause = match (refused, unanswered) {
+                (0, 0) if server_errors > 0 => {
+                    "backends closed connections or answered with errors".to_owned()
+                }
                 (0, 0) => "it had no backend, or was at its max-connections or max-requests".to_owned(),
                 _ => format!("{refused} tries were refused and {unanswered} not answered"),
             };

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::Replay;
 use crate::sockets::Intercepted;
 use crate::streams::lock;
+use crate::streams::server_stream::ServerStream;
 
 /// Limit for the headers of a request, and for a read of HTTP/1.
 pub(in crate::streams) const MAX_HEAD_BYTES: u32 = 64 << 10;
@@ -167,7 +168,9 @@ impl Pool {
         let mut builder = http1::Builder::new();
         builder.writev(false).preserve_header_case(true).max_buf_size(MAX_HEAD_BYTES as usize);
         let (sender, connection) =
-            Box::pin(builder.handshake(connect(packet).await?)).await.map_err(|_| Fault::Refused)?;
+            Box::pin(builder.handshake(TokioIo::new(ServerStream::new(connect(packet).await?))))
+                .await
+                .map_err(|_| Fault::Refused)?;
         UntilLost(self.lost.clone()).execute(connection.with_upgrades());
         Ok(sender)
     }
@@ -185,8 +188,9 @@ impl Pool {
         let mut builder = http2::Builder::new(executor.clone());
         builder.max_send_buf_size(SEND_BUFFER_BYTES).max_header_list_size(MAX_HEAD_BYTES);
         builder.initial_stream_window_size(WINDOWS[0]).initial_connection_window_size(WINDOWS[1]);
-        let (sender, connection) =
-            Box::pin(builder.handshake(connect(packet).await?)).await.map_err(|_| Fault::Refused)?;
+        let (sender, connection) = Box::pin(builder.handshake(TokioIo::new(connect(packet).await?)))
+            .await
+            .map_err(|_| Fault::Refused)?;
         executor.execute(connection);
         let streams = Stream::default();
         all.push((sender.clone(), Arc::clone(&streams)));
@@ -194,13 +198,13 @@ impl Pool {
     }
 }
 
-async fn connect(packet: &Intercepted) -> Result<TokioIo<TcpStream>, Fault> {
+async fn connect(packet: &Intercepted) -> Result<TcpStream, Fault> {
     let fault = |error: io::Error| {
         if error.kind() == io::ErrorKind::TimedOut { Fault::Unanswered } else { Fault::Refused }
     };
     let stream = packet.connect().await.map_err(fault)?;
     SockRef::from(&stream).set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT)).map_err(fault)?;
-    Ok(TokioIo::new(stream))
+    Ok(stream)
 }
 
 impl<F: Future + Send + 'static> Executor<F> for UntilLost {

@@ -14,6 +14,7 @@ use tracing::debug;
 use super::request::Refusal;
 use super::{Error, MAX_HEAD_BYTES, SEND_BUFFER_BYTES};
 use crate::sockets::Intercepted;
+use crate::streams::server_stream::ServerStream;
 
 pub(super) struct Upstream {
     /// Those of HTTP/2, for a stream and for the connection.
@@ -121,7 +122,7 @@ impl Upstream {
 
     /// The task of the connection ends with its sender and its last response.
     async fn connect(&self, packet: &Intercepted, version: Version) -> Result<Sender, Error> {
-        let (stream, state) = (TokioIo::new(packet.connect().await?), Arc::clone(&self.state));
+        let (stream, state) = (packet.connect().await?, Arc::clone(&self.state));
         state.is_connected.store(true, Relaxed);
         if version == Version::HTTP_2 {
             let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -129,13 +130,14 @@ impl Upstream {
                 .max_send_buf_size(SEND_BUFFER_BYTES)
                 .initial_stream_window_size(self.windows[0])
                 .initial_connection_window_size(self.windows[1]);
-            let (sender, connection) = builder.max_header_list_size(MAX_HEAD_BYTES).handshake(stream).await?;
+            let (sender, connection) =
+                builder.max_header_list_size(MAX_HEAD_BYTES).handshake(TokioIo::new(stream)).await?;
             tokio::spawn(state.drive(connection));
             return Ok(Sender::Http2(sender));
         }
         let mut builder = http1::Builder::new();
         builder.writev(false).preserve_header_case(true).max_buf_size(MAX_HEAD_BYTES as usize);
-        let (sender, connection) = builder.handshake(stream).await?;
+        let (sender, connection) = builder.handshake(TokioIo::new(ServerStream::new(stream))).await?;
         tokio::spawn(state.drive(connection.with_upgrades()));
         Ok(Sender::Http1(sender))
     }
