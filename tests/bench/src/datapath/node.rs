@@ -125,6 +125,7 @@ pub(super) fn load_datapath(
         router: v4(addresses.router()).into(),
         health: v4(addresses.health()).into(),
         overlay_port: 8472,
+        overlay_mtu: POD_MTU,
         cluster: 1,
         cluster_shift: SHIFT,
         uplinks: Uplink { masquerade: v4(addresses.underlay()).into(), ..Uplink::NONE }.alone(),

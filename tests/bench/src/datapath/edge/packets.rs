@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context, Result, ensure};
-use landbridge_bpf_loader::maps::{CidrKey, NodeConfig, PrefilterKey};
+use landbridge_bpf_loader::maps::{CidrKey, NodeConfig, PrefilterKey, Reason};
 use landbridge_bpf_loader::{Build, MapSizes, Trial};
 
 use super::{Cluster, SERVICES, TCP, service};
@@ -87,6 +87,15 @@ pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
             }
         }
     }
+    // XDP leaves to tc what it cannot forward, and the packets would return all the same.
+    let counts = all[1].cluster.datapaths[0].counts()?;
+    let in_xdp: u64 = counts
+        .iter()
+        .filter(|(reason, ..)| *reason == Reason::ACCELERATED)
+        .map(|(.., count)| count.packets)
+        .sum();
+    let sent = u64::from(scale.repeats) * u64::from(CONNECTIONS) * (PACKETS_PER_CONNECTION as u64 + 1);
+    ensure!(in_xdp * 100 >= sent * 99, "XDP has forwarded only {in_xdp} of {sent} packets");
     let above_floor = |place: usize, kind: usize| {
         Some(median(
             times[place][kind].iter().zip(&times[0][kind]).map(|(time, floor)| time - floor).collect(),
