@@ -7,11 +7,14 @@ use serde_json::{Value, json};
 pub(crate) const NAMESPACE: &str = "--namespace=landbridge-system";
 pub(crate) const APISERVERS: &str = "--selector=app.kubernetes.io/name=landbridge-apiserver";
 /// A service with two pods that end gracefully.
+///
+/// Its times and its share of the CPU suit a machine that runs all nodes: the start of one can stall all others for five seconds.
 pub(crate) const WEB: &str = r#"
 {apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 2, selector: {matchLabels: {app: web}}, template: {
-  metadata: {labels: {app: web}}, spec: {terminationGracePeriodSeconds: 4, containers: [{name: web, image: "landbridge.test/busybox:1",
+  metadata: {labels: {app: web}}, spec: {terminationGracePeriodSeconds: 11, containers: [{name: web, image: "landbridge.test/busybox:1",
     command: [sh, -c, 'echo "{\"pod\": \"$HOSTNAME\", \"cluster\": \"a\"}" >/tmp/index.html; exec httpd -f -p 8080 -h /tmp'],
-    lifecycle: {preStop: {sleep: {seconds: 3}}}, readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 1}}],
+    lifecycle: {preStop: {sleep: {seconds: 10}}}, resources: {requests: {cpu: 500m}},
+    readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 1, timeoutSeconds: 10}}],
     topologySpreadConstraints: [{topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway,
       labelSelector: {matchLabels: {app: web}}}]}}}}
 ---
