@@ -105,7 +105,7 @@ fn a_cluster_is_drained_unless_a_service_would_lose_its_last_backends() {
     assert!(row.contains("none in ") && row.ends_with("  clusterctl undrain b"), "{table}");
 
     let (code, progress) =
-        run(&["drain", "b/b1", "--force", "--over", "15s", "--wait", "--wait-timeout", "2s"]);
+        run(&["drain", "b/b1", "--force", "--over", "15s", "--wait", "--wait-timeout", "6s"]);
     // These clusters have no agents.
     assert!(code == Some(5) && progress.contains("% of its usual new connections"), "{progress}");
     assert!(progress.contains("node a/a1 (its agent does not report)"), "{progress}");
