@@ -12,7 +12,7 @@ use landbridge_bpf_verdict::{
 use crate::config::{is_chained, is_direct, overlay_interface, overlay_port, to_underlay};
 use crate::hooks::external_services::decrement_ttl;
 use crate::hooks::host::protected_node;
-use crate::hooks::proxy::{NEEDS_PROXY, mark_towards_pod, route_from_pod};
+use crate::hooks::proxy::{NEEDS_PROXY, is_for_balancer, mark_towards_pod, route_from_pod};
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::flow_cache::{cache_flow, fast_path, generation};
 use crate::packet::fragments::{is_copy, is_held};
@@ -106,6 +106,11 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         && (destination.identity == identity::UNKNOWN || is_for_service(&mut flow, Client::pod(sender)))
         || !is_translated && has_lost_backend(ctx, &mut flow, sender)
     {
+        if is_for_balancer(ctx.skb.skb, &raw mut flow, sender.tag().into()) != 0 {
+            let mark = Proxy::EGRESS | Proxy::BALANCED | u32::from(sender.tag());
+            TailCallArgs { peer: mark, status: ConntrackStatus::default() }.write(ctx);
+            return tail_call(ctx, Step::ToProxy, OUT);
+        }
         return tail_call(ctx, Step::PodDnat, OUT);
     }
     let identities = (sender.identity, destination.identity);

@@ -10,11 +10,10 @@
 //! The programs behind a policy check do not repeat it.
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use landbridge_bpf_maps::{Direction, Endpoint, Proxy, Reason, ServiceFlow, Step, TracePoint, identity};
+use landbridge_bpf_maps::{Direction, Endpoint, Reason, ServiceFlow, Step, TracePoint, identity};
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Fragments, Scope, icmp_error::IcmpError};
 
 use crate::hooks::pod::drop_with_error;
-use crate::hooks::proxy::is_for_balancer;
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::frame::{Dropped, OrDrop, Outcome, PASS, deliver, finish, is_ttl_expired, read_packet};
 use crate::packet::icmp_error::tunnel_mtu_error;
@@ -69,11 +68,6 @@ fn dnat(ctx: &TcContext) -> Outcome {
             IcmpError::TimeExceeded,
             Reason::TTL_EXCEEDED,
         ));
-    }
-    if is_for_balancer(ctx.skb.skb, &raw mut flow, sender.tag().into()) != 0 {
-        let mark = Proxy::EGRESS | Proxy::BALANCED | u32::from(sender.tag());
-        TailCallArgs { peer: mark, status: ConntrackStatus::default() }.write(ctx);
-        return tail_call(ctx, Step::ToProxy, OUT);
     }
     let mut receiver = ServiceFlow::default();
     let has_receiver = match find_backend(ctx, &mut flow, sender, &mut receiver) {

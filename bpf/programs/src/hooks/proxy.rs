@@ -7,7 +7,7 @@
 //! ingress   client ─► any hook ┈► pod_reply ┈► to_proxy ─► proxy ─► from_proxy ───────────► server
 //!           client ◄─ from_pod, with a mark ◄─ from_proxy ◄─ proxy ◄─ to_proxy ◄┈ from_pod ◄─ server
 //!
-//! service   client ─► from_pod ┈► pod_dnat ┈► to_proxy ─► proxy ─► as for egress, to the backend of each request
+//! service   client ─► from_pod ┈► to_proxy ─► proxy ─► as for egress, to the backend of each request
 //! ```
 //!
 //! - The proxy opens a second connection, with the address of the client and a port of its own. Both are tracked at the pod, and
@@ -28,7 +28,7 @@ use landbridge_bpf_verdict::{
     Connections, ConntrackStatus, Flow, Fragments, Scope, balancing,
     conntrack::{is_syn, to_nanoseconds},
     packet::protocol,
-    service_nat::{hairpin_address, request_key, service_key},
+    service_nat::hairpin_address,
 };
 
 use crate::packet::events::trace;
@@ -52,6 +52,8 @@ const IN: Direction = Direction::Ingress;
 const FROM_PROXY: u32 = 0x4c42_0005;
 /// See [`route_from_pod`].
 pub const NEEDS_PROXY: u64 = 1 << 8;
+/// A SYN has come here only because an earlier connection to the proxy had the same ports.
+const NOT_BALANCED: u64 = 1 << 8;
 
 /// The socket that accepts all TCP connections of the proxy. It is not pinned: each program has its own map.
 #[btf_map]
@@ -135,18 +137,7 @@ pub extern "C" fn is_for_balancer(skb: *mut __sk_buff, flow: *mut Flow, tag: u32
     if !is_of_pod || flow.protocol != protocol::TCP || flow.is_error() || Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
-    let is_known = is_with_proxy_global(flow, tag);
-    if !is_syn(flow) {
-        return is_known;
-    }
-    if is_per_request_global(flow) != 0 && is_proxy_alive(flow) {
-        return 1;
-    }
-    if is_known != 0 {
-        // An earlier connection had the same ports.
-        clear_proxied(flow, tag);
-    }
-    0
+    u64::from(is_with_proxy_global(flow, tag) != 0 || is_syn(flow) && is_per_request_global(flow) != 0)
 }
 
 /// See [`balancing::is_with_proxy`].
@@ -157,15 +148,20 @@ pub extern "C" fn is_with_proxy_global(flow: *const Flow, tag: u32) -> u64 {
     unsafe { flow.as_ref() }.is_some_and(|flow| balancing::is_with_proxy(&Maps, flow, tag as u16)).into()
 }
 
-/// Whether a packet goes to a service that is balanced per request.
+/// Whether a packet goes to a service that is balanced per request, and the proxy runs.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_per_request_global(flow: *const Flow) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
-    let found = service(&service_key(&request_key(flow, 0), ServiceKey::INTERNAL));
+    let found = service(&ServiceKey {
+        address: flow.destination,
+        port: flow.destination_port,
+        protocol: protocol::TCP,
+        scope: ServiceKey::INTERNAL,
+    });
     // SAFETY: the kernel keeps the entry while the program runs.
-    found.is_some_and(|service| unsafe { (*service).is_per_request } != 0).into()
+    u64::from(found.is_some_and(|service| unsafe { (*service).is_per_request } != 0) && is_proxy_alive(flow))
 }
 
 /// See [`balancing::track`].
@@ -186,17 +182,22 @@ fn set_destination(ctx: &TcContext, mac: [u8; 6]) -> Result<(), Reason> {
 fn enter(ctx: &TcContext, mark: u32, direction: Direction) -> Outcome {
     match enter_global(ctx.skb.skb, mark, direction as u32) {
         0 => Ok(redirect_to_pod(proxy_interface())),
+        NOT_BALANCED => tail_call(ctx, Step::PodDnat, OUT),
         reason => Err(Dropped { reason: Reason(reason as u8), direction }),
     }
 }
 
-/// Prepares a packet for the proxy. Returns a drop reason, or 0.
+/// Prepares a packet for the proxy. Returns a drop reason, [`NOT_BALANCED`], or 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -> u64 {
     let (ctx, mut flow) = (TcContext::new(skb), Flow::default());
     if let Err(reason) = read_packet(&ctx, &mut flow) {
         return reason.0.into();
+    }
+    if mark & Proxy::BALANCED != 0 && is_syn(&flow) && is_per_request_global(&raw const flow) == 0 {
+        clear_proxied(&raw const flow, u32::from(mark as u16));
+        return NOT_BALANCED;
     }
     if !is_proxy_alive(&flow) {
         return Reason::NO_PROXY.0.into();
