@@ -470,7 +470,7 @@ impl Mesh {
         called.collect()
     }
 
-    /// Returns the services whose requests the proxy balances. `actual` is the result of the last pass.
+    /// Returns the services that are balanced per request. `actual` is the result of the last pass.
     pub fn balanced_services(&self, actual: &MapContents) -> BalancedServices {
         let (has_pods, is_in_mesh) = (!self.endpoints.is_empty(), self.is_in_mesh());
         let services =

@@ -34,7 +34,7 @@ impl Proxy {
     pub const EGRESS: u32 = 1 << 25;
     /// Likewise for the ingress rules of the server.
     pub const INGRESS: u32 = 1 << 26;
-    /// The bit beside [`Proxy::EGRESS`] if the destination is a service, whose backends the proxy selects. In place of an identity,
+    /// The bit beside [`Proxy::EGRESS`] if the destination is a service that is balanced per request. In place of an identity,
     /// the mark has the [tag](crate::Endpoint::tag) of the client.
     pub const BALANCED: u32 = 1 << 27;
     /// The proxy sends from this port and higher ones, above those that Linux selects for pods.

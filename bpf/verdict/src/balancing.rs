@@ -1,4 +1,4 @@
-//! Tracks the connections of pods to services whose backends the proxy selects for each request.
+//! Tracks the connections of pods to services that are balanced per request.
 //!
 //! - Only these connections are tracked with the address of a service. Policies apply to those of the proxy instead.
 //! - A connection stays with the proxy, or away from it, whatever the service says later.

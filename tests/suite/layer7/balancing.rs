@@ -1,4 +1,4 @@
-//! Services whose backend the proxy selects for each request.
+//! Balancing per request, as pods see it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, Read as _, Write as _};
@@ -117,7 +117,7 @@ impl Scene {
         });
     }
 
-    /// Returns a connection whose requests go to all backends in turn.
+    /// Connects until the requests of one connection reach all backends in turn.
     #[track_caller]
     fn connect_balanced(&self, from: &str, to: SocketAddr) -> Client {
         wait_until("a connection to reach all backends", || {

@@ -1,4 +1,4 @@
-//! What the node's proxy knows about the services whose requests it balances.
+//! Computes the backends and settings that the node's proxy needs to balance requests.
 //!
 //! The backends and their weights are those of the maps. So order, weights, slow start and drains mean the same for a request as for
 //! a connection.
@@ -59,7 +59,7 @@ pub(crate) fn balanced_frontends<'a>(
 ) -> impl Iterator<Item = (SocketAddr, BalancedFrontend)> + 'a {
     let backend = move |backend: &Backend| {
         let address = SocketAddr::new(backend.address.into(), u16::from_be_bytes(backend.port));
-        // No rule allows requests to a pod whose identity has not arrived yet.
+        // Until the identity of a pod arrives, no rule allows requests to it.
         let unknown = if is_in_mesh(address.ip()) { identity::UNKNOWN } else { identity::WORLD };
         let known = maps.ipcache.get(&backend.address);
         let (identity, node) =

@@ -215,7 +215,7 @@ pub(super) async fn serve(cluster: String) -> anyhow::Result<ExitCode> {
 mod tests {
     use super::*;
 
-    /// Returns the result of a stream whose echo comes in three parts, with a pause before each.
+    /// Probes a server that echoes in three parts, and pauses before each.
     async fn echo_with_pauses(pause: Duration) -> anyhow::Result<()> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let probe = Probe::Stream { to: listener.local_addr()? };

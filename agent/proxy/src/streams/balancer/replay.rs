@@ -15,7 +15,7 @@ const MAX_BYTES: usize = 32 << 10;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// A body that is streamed, and whose beginning is kept.
+/// Streams a body, and keeps its first bytes for a retry.
 pub(in crate::streams) struct Replay<B = Incoming> {
     /// `None` for an empty body.
     shared: Option<Arc<Mutex<Recording<B>>>>,

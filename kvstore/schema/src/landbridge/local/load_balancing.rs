@@ -49,7 +49,7 @@ impl LoadBalancing {
 pub struct RequestBalancing {
     /// `service.cilium.io/lb-l7-algorithm`.
     pub algorithm: RequestAlgorithm,
-    /// Ports of the service whose `appProtocol` is not HTTP. Their connections do not pass the proxy.
+    /// Ports with another `appProtocol` than HTTP. Their connections do not pass the proxy.
     pub opaque_ports: BTreeSet<u16>,
     /// Longest time until the head of the response, for all tries; 0 for none (`landbridge.io/request-timeout`).
     pub timeout_millis: u32,
