@@ -34,9 +34,10 @@ impl Listeners {
     /// # Errors
     /// As for [`Listeners::check`], and if a socket cannot be created.
     pub fn bind(admin: &Path, reader: Option<&Path>) -> anyhow::Result<(Vec<AdminSocket>, Self)> {
-        let (file, admin) = AdminSocket::bind(ADMIN, admin, 0o600)?;
         let (more, reader) =
             reader.map(|reader| AdminSocket::bind(READER, reader, 0o660)).transpose()?.unzip();
+        // Last, because scripts wait for this one.
+        let (file, admin) = AdminSocket::bind(ADMIN, admin, 0o600)?;
         Ok(([file].into_iter().chain(more).collect(), Self { admin, reader }))
     }
 }
