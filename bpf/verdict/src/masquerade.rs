@@ -20,7 +20,7 @@
 
 use landbridge_bpf_maps::{Address, ConnectionKey, Direction, MasqueradeEntry, MasqueradeKey, Reason};
 
-use crate::conntrack::{Connections, REPLACEABLE, is_syn};
+use crate::conntrack::{Connections, REPLACEABLE, is_syn, is_syn_ack};
 use crate::packet::{Flow, has_ports, protocol};
 use crate::stack::reloaded;
 
@@ -173,24 +173,29 @@ pub fn take_port<T: MasqueradeMappings + Connections + ?Sized>(
     let Some(holder) = tables.mapping(back) else {
         return tables.claim_mapping(back, &port_holder(flow, source.endpoint_tag));
     };
-    if holder != port_holder(flow, source.endpoint_tag) {
-        let connection = ConnectionKey {
-            source: holder.address,
-            destination: back.remote,
-            source_port: holder.port,
-            destination_port: if has_ports(back.protocol) { back.remote_port } else { holder.port },
-            protocol: back.protocol,
-            direction: Direction::Egress as u8,
-            endpoint_tag: holder.endpoint_tag,
-        };
-        if let Some(flags) = tables.connection_flags(&connection, now) {
-            let is_new = is_syn(flow) || flow.policy_protocol != protocol::TCP;
-            if !(replaces && is_new && flags & REPLACEABLE != 0) {
-                return false;
-            }
+    if holder != port_holder(flow, source.endpoint_tag)
+        && let Some(flags) = tables.connection_flags(&connection_of(&holder, back), now)
+    {
+        let is_new = is_syn(flow) || flow.policy_protocol != protocol::TCP;
+        if !(replaces && is_new && flags & REPLACEABLE != 0) {
+            return false;
         }
     }
     tables.replace_mapping(back, &port_holder(reloaded(flow), source.endpoint_tag))
+}
+
+/// The connection that has a port of the node. `back` is the key for its replies.
+#[inline(always)]
+const fn connection_of(holder: &MasqueradeEntry, back: &MasqueradeKey) -> ConnectionKey {
+    ConnectionKey {
+        source: holder.address,
+        destination: back.remote,
+        source_port: holder.port,
+        destination_port: if has_ports(back.protocol) { back.remote_port } else { holder.port },
+        protocol: back.protocol,
+        direction: Direction::Egress as u8,
+        endpoint_tag: holder.endpoint_tag,
+    }
 }
 
 /// Stores the entry for packets of the pod; false if the map is full.
@@ -227,20 +232,32 @@ pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &Connection
 }
 
 /// Returns the pod that a packet to an address of the node belongs to; `None` if the packet is for the node
-/// itself.
+/// itself. `now` is the monotonic clock in nanoseconds.
 #[inline(always)]
-pub fn reverse_mapping<T: MasqueradeMappings>(tables: &T, flow: &Flow) -> Option<MasqueradeEntry> {
+pub fn reverse_mapping<T: MasqueradeMappings + Connections>(
+    tables: &T,
+    flow: &Flow,
+    now: u64,
+) -> Option<MasqueradeEntry> {
     if flow.is_request() {
         return None;
     }
-    tables.mapping(&MasqueradeKey {
+    let back = MasqueradeKey {
         local: flow.destination,
         remote: flow.origin,
         local_port: flow.destination_port,
         remote_port: remote_port(flow.protocol, flow.source_port),
         protocol: flow.protocol,
         reserved: [0; 3],
-    })
+    };
+    let back = reloaded(&back);
+    let holder = tables.mapping(back)?;
+    if is_syn_ack(flow) && !tables.has_connection(&connection_of(&holder, back), now) {
+        // The stack has opened this one. With kube-proxy, it masquerades to any port.
+        tables.remove_mapping(back);
+        return None;
+    }
+    Some(holder)
 }
 
 #[cfg(test)]

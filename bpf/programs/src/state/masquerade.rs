@@ -275,7 +275,7 @@ pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut Masque
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
-    let Some(owner) = masquerade::reverse_mapping(&Maps, flow) else { return 0 };
+    let Some(owner) = masquerade::reverse_mapping(&Maps, flow, to_nanoseconds(flow.time)) else { return 0 };
     // Later fragments arrive with the same addresses as this one, before translation.
     Maps.remember_ports(flow);
     *result = owner;

@@ -72,7 +72,7 @@ fn reply(tables: &Tables, entry: &MasqueradeEntry, flow: &Flow) -> Option<Masque
     if !has_ports(flow.protocol) {
         (reply.source_port, reply.policy_port, reply.icmp_kind) = (entry.port, [0, 0], IcmpKind::OTHER);
     }
-    reverse_mapping(tables, &reply)
+    reverse_mapping(tables, &reply, 0)
 }
 
 #[test]
@@ -89,10 +89,26 @@ fn replies_are_mapped_back_to_the_pod() {
         assert_eq!((owner.address, owner.port), (pod(11), other.source_port));
         // Another host sends to the same port.
         let stranger = packet((v4([9, 9, 9, 9]), port), (NODE, 61_000), protocol, 0);
-        assert_eq!(reverse_mapping(&tables, &stranger), None);
+        assert_eq!(reverse_mapping(&tables, &stranger, 0), None);
     }
     let echo = packet((SERVER, 61_000), (NODE, 61_000), protocol::ICMP, 0);
-    assert_eq!(reverse_mapping(&tables, &echo), None, "the node answers itself");
+    assert_eq!(reverse_mapping(&tables, &echo, 0), None, "the node answers itself");
+}
+
+#[test]
+fn the_stack_may_use_the_port_of_an_ended_connection() {
+    let tables = Tables::default();
+    let entry =
+        send(&tables, &packet((pod(10), 7), (SERVER, 80), protocol::TCP, tcp::SYN), 0, 0).unwrap().unwrap();
+    let owner = |flags, now| {
+        reverse_mapping(
+            &tables,
+            &packet((SERVER, 80), (NODE, u16::from_be_bytes(entry.port)), protocol::TCP, flags),
+            now,
+        )
+    };
+    assert!(owner(tcp::SYN | tcp::ACK, SECOND).is_some());
+    assert_eq!([tcp::SYN | tcp::ACK, tcp::ACK].map(|flags| owner(flags, 3600 * SECOND)), [None; 2]);
 }
 
 #[test]
@@ -191,7 +207,7 @@ fn icmp_errors_are_mapped_like_the_quoted_connection() {
     let mut error = packet((SERVER, 53), (NODE, u16::from_be_bytes(entry.port)), protocol::UDP, 0);
     (error.source, error.policy_protocol, error.policy_port) = (v4([9, 9, 9, 9]), protocol::ICMP, [0, 3]);
     error.icmp_kind = IcmpKind::ERROR;
-    assert_eq!(reverse_mapping(&tables, &error).map(|entry| entry.address), Some(pod(10)));
+    assert_eq!(reverse_mapping(&tables, &error, 0).map(|entry| entry.address), Some(pod(10)));
     // The pod reports that its port is closed.
     let mut error = request;
     (error.policy_protocol, error.policy_port) = (protocol::ICMP, [0, 3]);

@@ -272,7 +272,7 @@ impl Model {
         if !is_for_client || self.tables.fill_in_ports(flow).is_err() {
             return None;
         }
-        let client = masquerade::reverse_mapping(&self.tables, flow)?;
+        let client = masquerade::reverse_mapping(&self.tables, flow, conntrack::to_nanoseconds(flow.time))?;
         self.tables.remember_ports(flow);
         Some(client)
     }
