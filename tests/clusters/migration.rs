@@ -101,8 +101,16 @@ pub(super) fn all_nodes_move(cluster: &Kubernetes) {
     assert!(
         clusterctl(cluster, "migrate node a2").unwrap_err().contains("default/stranger has no controller")
     );
+    let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "none"},
+        "spec": {"minAvailable": 9, "selector": {}}});
+    cluster.apply(&budget.to_string()).unwrap();
+    assert!(
+        clusterctl(cluster, "migrate node a2 --force --timeout 5s").unwrap_err().contains("kubectl get pdb")
+    );
+    assert!(clusterctl(cluster, "migrate node a3").unwrap_err().contains("node a2 is half moved"));
+    kubectl(cluster, "delete pdb none");
     migrate(cluster, "node a2 --force");
-    assert!(clusterctl(cluster, "migrate finish").unwrap_err().contains("2 nodes are not moved"));
+    assert!(clusterctl(cluster, "migrate finish").unwrap_err().contains("is not moved, like 1 more"));
     migrate(cluster, "node a3");
     let addresses = |node| {
         kubectl(

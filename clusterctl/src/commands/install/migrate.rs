@@ -11,7 +11,7 @@ mod check;
 mod pods;
 
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
@@ -22,7 +22,7 @@ use kube::{Api, Client, ResourceExt as _};
 use landbridge_kvstore_schema::{IpPrefix, MIGRATED_LABEL};
 use landbridge_output::{Mark, print_line, print_table};
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::pods::{Network, is_of_daemon_set, name, node_of, owner};
 use super::facts::{AGENTS, installation};
@@ -33,6 +33,9 @@ use crate::runtime;
 
 /// Marks a node that this command has cordoned. Any other cordon stays.
 const CORDONED: &str = "landbridge.io/cordoned";
+
+/// The client repeats an eviction that a budget refuses, for minutes. After this time, it counts as refused.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 const POLICIES: &str = "\
 Until the migration is finished, these policies hold:
@@ -70,6 +73,7 @@ enum Command {
 
 #[derive(Args, Debug)]
 struct Move {
+    /// Names of the nodes
     #[arg(value_name = "NODE", required_unless_present = "all")]
     nodes: Vec<String>,
     /// All nodes, one after the other
@@ -171,7 +175,11 @@ impl Cluster {
         });
         print_table(["NODE", "NETWORK", "FORMER PODS", "LANDBRIDGE PODS", "STATE"], rows)?;
         let next = nodes.iter().find(|node| !self.is_done(node, &pods, Network::Landbridge));
-        let next = next.map_or("finish".to_owned(), |node| format!("node {}", node.name_any()));
+        let next = match (nodes.iter().find(|node| node.annotations().contains_key(CORDONED)), next) {
+            (Some(half), _) => format!("node {0}, or clusterctl migrate back {0}", half.name_any()),
+            (None, Some(next)) => format!("node {}", next.name_any()),
+            (None, None) => "finish".to_owned(),
+        };
         print_line(format_args!("\n{POLICIES}\n\nNext: clusterctl migrate {next}"))
     }
 
@@ -183,9 +191,21 @@ impl Cluster {
             bail!("the cluster has no node {unknown}: `clusterctl migrate` lists all");
         }
         let pods = self.pods(None).await?;
+        let mut cordoned =
+            nodes.iter().filter(|node| node.annotations().contains_key(CORDONED)).map(Node::name_any);
+        let stuck = cordoned.find(|name| !options.all && !options.nodes.contains(name));
+        nodes.sort_by_key(|node| !node.annotations().contains_key(CORDONED));
         nodes.retain(|node| {
             (options.all || options.nodes.contains(&node.name_any())) && !self.is_done(node, &pods, to)
         });
+        ensure!(
+            nodes.is_empty() || to == Network::Former || stuck.is_none(),
+            "node {} is half moved: finish that one first, in either direction",
+            stuck.unwrap_or_default()
+        );
+        if nodes.is_empty() {
+            print_line(format_args!("{} nothing to do: they use {to}", Mark::Good))?;
+        }
         let status = self.agents.status.clone().unwrap_or_default();
         ensure!(
             to == Network::Former || status.number_ready == status.desired_number_scheduled,
@@ -259,7 +279,7 @@ impl Cluster {
         is_chosen: fn(&Pod) -> bool,
         deadline: Instant,
     ) -> anyhow::Result<BTreeSet<String>> {
-        let mut owners = BTreeSet::new();
+        let (mut owners, mut refused) = (BTreeSet::new(), BTreeSet::new());
         loop {
             let (pods, mut waiting) = (self.pods(Some(node)).await?, None);
             for pod in self.to_move(&pods, to).filter(|pod| is_chosen(pod)) {
@@ -268,17 +288,23 @@ impl Cluster {
                     continue;
                 }
                 let api = Api::<Pod>::namespaced(self.client.clone(), &pod.namespace().unwrap_or_default());
-                match api.evict(&pod.name_any(), &EvictParams::default()).await {
-                    Ok(_) => owners.extend(owner(pod).map(|owner| owner.uid.clone())),
-                    Err(kube::Error::Api(status)) if status.code == 404 => {}
-                    Err(kube::Error::Api(status)) if status.code == 429 => {
-                        waiting =
-                            Some(format!("a PodDisruptionBudget does not allow to evict pod {}", name(pod)));
-                    }
-                    Err(error) => {
+                match timeout(EVICTION_TIMEOUT, api.evict(&pod.name_any(), &EvictParams::default())).await {
+                    Ok(Ok(_)) => {}
+                    Ok(Err(kube::Error::Api(status))) if status.code == 404 => continue,
+                    Ok(Err(error)) if !matches!(&error, kube::Error::Api(status) if status.code == 429) => {
                         return Err(api_error(error).context(format!("cannot evict pod {}", name(pod))));
                     }
+                    _ => {
+                        let reason =
+                            format!("pod {} is not evicted; see its budget with kubectl get pdb", name(pod));
+                        if refused.insert(name(pod)) {
+                            print_line(format_args!("{} {node}: waiting, because {reason}", Mark::Warning))?;
+                        }
+                        waiting = Some(reason);
+                    }
                 }
+                // Also without a response, it may be gone.
+                owners.extend(owner(pod).map(|owner| owner.uid.clone()));
             }
             let Some(waiting) = waiting else { return Ok(owners) };
             ensure!(Instant::now() < deadline, waiting);
@@ -290,15 +316,14 @@ impl Cluster {
         let (nodes, pods) = (linux_nodes(&self.client).await?, self.pods(None).await?);
         let left = nodes.iter().filter(|node| !self.is_done(node, &pods, Network::Landbridge));
         if let [first, others @ ..] = &left.map(Node::name_any).collect::<Vec<_>>()[..] {
-            bail!(
-                "{} nodes are not moved, such as {first}: run clusterctl migrate node --all",
-                others.len() + 1
-            );
+            let more =
+                if others.is_empty() { String::new() } else { format!(", like {} more", others.len()) };
+            bail!("node {first} is not moved{more}: run clusterctl migrate node --all");
         }
         print_line(format_args!("{} all pods of all nodes use Landbridge", Mark::Good))?;
         if installation(&self.client, &self.namespace).await?.is_some() {
             let set = vec!["migration.enabled=false".to_owned()];
-            let timeout = std::time::Duration::from_mins(30).into();
+            let timeout = Duration::from_mins(30).into();
             let settings = Settings {
                 set,
                 values: Vec::new(),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use anyhow::{bail, ensure};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
-use landbridge_kvstore_schema::IpPrefix;
+use landbridge_kvstore_schema::{IpPrefix, MIGRATED_LABEL};
 
 use super::facts::{AGENTS, Facts, address};
 use super::values::{IpamMode, Values};
@@ -121,7 +121,19 @@ pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
     let ended = serde_json::json!({"migration": {"enabled": false}});
     let known = Values::new(&[facts.installed_layer(), ended]).map(|installed| problems(facts, &installed));
     let known = known.unwrap_or_default();
-    problems(facts, values).into_iter().filter(|problem| !known.contains(problem)).collect()
+    let is_ending = !values.migration.enabled && facts.installed_layer()["migration"]["enabled"] == true;
+    let left = facts.nodes.iter().find(|node| is_ending && !is_moved(node));
+    let left = left.map(|node| {
+        format!(
+            "node {} is not moved, so its pods would have no policies: run clusterctl migrate",
+            node.name_any()
+        )
+    });
+    problems(facts, values).into_iter().filter(|problem| !known.contains(problem)).chain(left).collect()
+}
+
+pub(super) fn is_moved(node: &Node) -> bool {
+    node.labels().get(MIGRATED_LABEL).is_some_and(|value| value == "true")
 }
 
 /// Returns all problems, each with its next step.
@@ -214,6 +226,13 @@ fn range_problems(facts: &Facts, values: &Values) -> Vec<String> {
         Some((node.name_any(), cidrs.iter().find(is_outside)?))
     });
     let declared = facts.nodes.iter().filter_map(|node| node.spec.as_ref()?.pod_cidrs.as_ref()).flatten();
+    let is_lost =
+        |cidr: &&String| (if cidr.contains(':') { &operator.ipv6 } else { &operator.ipv4 }).is_empty();
+    if let Some(cidr) =
+        facts.pod_cidrs.iter().chain(declared.clone()).filter(|_| values.migration.enabled).find(is_lost)
+    {
+        problems.push(format!("pods have addresses in {cidr}, and moved ones would get none of this IP family: add a range to ipam.operator"));
+    }
     if let Some(cidr) =
         facts.pod_cidrs.iter().chain(declared).find(|cidr| values.migration.enabled && !is_outside(cidr))
     {
@@ -303,7 +322,13 @@ mod tests {
         values.ipam.operator.ipv4 = vec!["10.2.0.0/16".to_owned()];
         assert_eq!(problems(&facts, &values), [""; 0]);
         facts.installed = Some(serde_json::to_value(&values).unwrap());
+        facts.pod_cidrs.push("fd00::/48".to_owned());
+        assert!(problems(&facts, &values).concat().contains("would get none of this IP family"));
         values.migration.enabled = false;
+        assert!(new_problems(&facts, &values).concat().contains("is not moved"));
+        for node in &mut facts.nodes {
+            node.labels_mut().insert(MIGRATED_LABEL.to_owned(), "true".to_owned());
+        }
         assert_eq!(new_problems(&facts, &values), [""; 0]);
         values.kube_proxy_replacement = true;
         assert!(new_problems(&facts, &values).concat().starts_with("kube-proxy runs"));

@@ -20,7 +20,8 @@ use serde_json::json;
 
 use super::facts::{Installation, POD_CIDRS_ANNOTATION, helm_release, installation, old_pods};
 use super::objects::{apply, delete, describe, exists, is_kind};
-use super::rollout::{Goal, wait_for};
+use super::preflight::is_moved;
+use super::rollout::{Goal, linux_nodes, wait_for};
 use super::values::{self, Values};
 use super::{Owner, Target, all_objects, chart, finish_deletion, node_checks, owner, values_object};
 use crate::client::kubernetes::{Connection, api_error};
@@ -77,6 +78,15 @@ impl Uninstall {
         let installed = installation.as_ref().map_or(json!({}), |found| found.values.clone());
         let cleanup = json!({"cleanup": true, "k8sServiceHost": "none"});
         let values = Values::new(&[any, installed, given, cleanup])?;
+        let nodes = linux_nodes(&client).await?;
+        if let Some(moved) =
+            nodes.iter().find(|node| values.migration.enabled && !self.skip_nodes && is_moved(node))
+        {
+            bail!(
+                "the pods of node {} would lose their network: run clusterctl migrate back --all first",
+                moved.name_any()
+            );
+        }
         for peer in peers(&client).await? {
             print_line(format_args!(
                 "{} this cluster is connected with {peer}, which keeps it as a peer until: clusterctl disconnect \

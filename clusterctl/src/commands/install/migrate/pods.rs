@@ -6,8 +6,9 @@ use std::fmt;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt as _;
-use landbridge_kvstore_schema::{IpPrefix, MIGRATED_LABEL};
+use landbridge_kvstore_schema::IpPrefix;
 
+use super::super::preflight::is_moved;
 use crate::client::kubernetes::is_pod_ready;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,11 +20,7 @@ pub(super) enum Network {
 impl Network {
     /// The network that new pods of a node get.
     pub(super) fn of_node(node: &Node) -> Self {
-        if node.labels().get(MIGRATED_LABEL).is_some_and(|value| value == "true") {
-            Self::Landbridge
-        } else {
-            Self::Former
-        }
+        if is_moved(node) { Self::Landbridge } else { Self::Former }
     }
 
     /// `None` if the pod has no address of its own, or has ended. `ranges` are those of Landbridge.
