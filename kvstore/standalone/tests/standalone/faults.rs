@@ -36,7 +36,7 @@ async fn run(seed: u64, kinds: &[plan::Kind], environment: impl Environment) -> 
         tokio::time::sleep(phase.lasts).await;
         processes.mend();
     }
-    let (log, summary) = load.finish().await?.check()?;
+    let (log, summary) = load.finish().await.map_err(|error| error + &processes.describe())?.check()?;
     let (revision, _) = log.last_key_value().ok_or("nothing was written")?;
     let expected: BTreeMap<String, order::Event> = order::replay(&log);
     for member in 0..plan::MEMBERS {

@@ -140,6 +140,17 @@ impl<S: Environment> Processes<S> {
         }
     }
 
+    /// Says for each member whether it has ended, and what it has logged last.
+    pub(crate) fn describe(&mut self) -> String {
+        let mut text = Vec::new();
+        for (number, member) in self.members.iter_mut().enumerate() {
+            let log = fs::read_to_string(self.environment.folder(number).join("log")).unwrap_or_default();
+            text.push(format!("\nmember {number}, exit {:?}:", member.process.as_mut().map(Child::try_wait)));
+            text.extend(log.lines().skip(log.lines().count().saturating_sub(30)).map(str::to_owned));
+        }
+        text.join("\n")
+    }
+
     /// Makes clients skip a member that is about to end.
     fn forget(&self, number: usize) {
         *self.addresses[number].lock().unwrap() = None;

@@ -15,7 +15,8 @@ use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
+use tokio::task::spawn_blocking;
 
 /// Pairs of members: the second receives nothing from the first.
 pub(crate) type Cuts = BTreeSet<(usize, usize)>;
@@ -30,6 +31,13 @@ pub(crate) struct Relay {
     target: SocketAddr,
     pids: Pids,
     cuts: watch::Receiver<Cuts>,
+}
+
+/// The other end of a connection to a relay.
+struct Caller {
+    socket: SocketAddr,
+    /// Looked up only during a cut. On a busy machine, that takes longer than members wait, and they would connect again and again.
+    member: OnceCell<usize>,
 }
 
 impl Relay {
@@ -50,34 +58,44 @@ impl Relay {
         });
     }
 
-    async fn pass(&self, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
-        let from = self.owner(from).ok_or(io::ErrorKind::NotFound)?;
-        self.open(from, self.to).await;
+    async fn pass(self: &Arc<Self>, stream: TcpStream, socket: SocketAddr) -> io::Result<()> {
+        let caller = Caller { socket, member: OnceCell::new() };
+        self.open(&caller, false).await?;
         let onward = TcpStream::connect(self.target).await?;
         let ((from_read, from_write), (to_read, to_write)) = (stream.into_split(), onward.into_split());
         tokio::select! {
-            ended = self.copy(from_read, to_write, from, self.to) => ended,
-            ended = self.copy(to_read, from_write, self.to, from) => ended,
+            ended = self.copy(from_read, to_write, &caller, false) => ended,
+            ended = self.copy(to_read, from_write, &caller, true) => ended,
         }
     }
 
-    /// Waits until traffic from `from` to `to` is allowed.
-    async fn open(&self, from: usize, to: usize) {
+    /// Waits until traffic from the caller is allowed, or to it.
+    async fn open(self: &Arc<Self>, caller: &Caller, is_reply: bool) -> io::Result<()> {
+        if self.cuts.borrow().is_empty() {
+            return Ok(());
+        }
+        let look_up = || async {
+            let (this, socket) = (Arc::clone(self), caller.socket);
+            spawn_blocking(move || this.owner(socket)).await.ok().flatten().ok_or(io::ErrorKind::NotFound)
+        };
+        let member = *caller.member.get_or_try_init(look_up).await?;
+        let cut = if is_reply { (self.to, member) } else { (member, self.to) };
         // The sender exists as long as the processes.
-        let _ = self.cuts.clone().wait_for(|cuts| !cuts.contains(&(from, to))).await;
+        let _ = self.cuts.clone().wait_for(|cuts| !cuts.contains(&cut)).await;
+        Ok(())
     }
 
     async fn copy(
-        &self,
+        self: &Arc<Self>,
         mut read: OwnedReadHalf,
         mut write: OwnedWriteHalf,
-        from: usize,
-        to: usize,
+        caller: &Caller,
+        is_reply: bool,
     ) -> io::Result<()> {
         let mut buffer = vec![0; 64 << 10];
         loop {
             let len = read.read(&mut buffer).await?;
-            self.open(from, to).await;
+            self.open(caller, is_reply).await?;
             if len == 0 {
                 return Ok(());
             }
