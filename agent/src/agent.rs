@@ -14,7 +14,7 @@ use landbridge_bpf_loader::{ConnectedSockets, Datapath, DatapathOptions, Kernel}
 use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
 use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
-use landbridge_kvstore_schema::{EdgeReport, Keyspace, Node, Origin, RecordName};
+use landbridge_kvstore_schema::{EdgeReport, Keyspace, Node, NodeGateways, ObjectName, Origin, RecordName};
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
@@ -57,10 +57,10 @@ use crate::services::{cilium_health, health_check_ports};
 use crate::status::map_pressure::MapPressure;
 use crate::status::metrics::{NodeMetrics, register_pass_duration};
 use crate::status::report::{ReportSources, Reporter};
-use crate::store::apiservers;
 use crate::store::certificate::{CertificateRenewal, CertificateSource, CertificateState};
 use crate::store::direct_peers::{self, DirectPeers};
 use crate::store::feeds::{self, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
+use crate::store::{apiservers, node_gateways};
 
 /// Longest wait for the record of a new node.
 const NODE_RECORD_TIMEOUT: Duration = Duration::from_mins(2);
@@ -102,6 +102,7 @@ pub struct Agent {
     /// With the socket of the node API, which the plugin uses, and whether it is chained.
     cni_installation: Option<(CniDirs, (PathBuf, bool))>,
     has_kube_proxy_ports: bool,
+    gateways: (ObjectName, watch::Receiver<Option<NodeGateways>>),
 }
 
 /// The conditions of `/readyz`.
@@ -279,7 +280,9 @@ impl Agent {
             announced: addresses,
             wireguard,
         };
+        let (gateways, own_gateways) = watch::channel(None);
         let outputs = Outputs {
+            gateways,
             status,
             probe_targets,
             health_checks,
@@ -360,6 +363,7 @@ impl Agent {
             certificate_renewal,
             cni_installation: config.cni_dirs.map(|dirs| (dirs, (config.socket, pods.cidr().is_none()))),
             has_kube_proxy_ports: config.has_kube_proxy_ports,
+            gateways: (config.node, own_gateways),
         })
     }
 
@@ -417,6 +421,11 @@ impl Agent {
         if let Some((dirs, plugin)) = self.cni_installation {
             tasks.spawn_cancellable("CNI installation", dirs.keep_installed(plugin, self.view.clone()));
         }
+        let (store, (node, gateways)) = (self.client.clone(), self.gateways);
+        tasks.spawn_cancellable(
+            "Gateways",
+            async move { node_gateways::publish(store, node, gateways).await },
+        );
         if self.has_kube_proxy_ports {
             let ports = kube_proxy_ports::run(self.view.clone());
             tasks.spawn_cancellable("ports of kube-proxy", async move {

@@ -4,3 +4,4 @@ pub(crate) mod apiservers;
 pub(crate) mod certificate;
 pub(crate) mod direct_peers;
 pub(crate) mod feeds;
+pub(crate) mod node_gateways;

@@ -183,6 +183,10 @@ pub struct ServeArgs {
     #[expect(clippy::doc_markdown, reason = "it is a help text")]
     pub mcs_api: bool,
 
+    /// Serve Gateways and routes. It then reads the TLS Secrets and the ConfigMaps of all namespaces. With manifests, it always does
+    #[arg(long, env = "LANDBRIDGE_APISERVER_GATEWAY_API", help_heading = "Network")]
+    pub gateway_api: bool,
+
     /// Write endpoint slices with the backends of other clusters, for global services that ask for them
     #[arg(long, env = "LANDBRIDGE_APISERVER_SYNC_ENDPOINT_SLICES", value_name = "BOOL", default_value_t = true,
         action = clap::ArgAction::Set, help_heading = "Network")]
@@ -487,6 +491,7 @@ pub struct Config {
     /// Whether agents may read the stores of peers.
     pub has_direct_peers: bool,
     pub has_mcs_api: bool,
+    pub has_gateway_api: bool,
     pub syncs_slices: bool,
 }
 
@@ -600,6 +605,7 @@ impl TryFrom<ServeArgs> for Config {
                 .context("--identity-labels")?,
             has_direct_peers: args.direct_peers,
             has_mcs_api: args.mcs_api,
+            has_gateway_api: args.gateway_api,
             syncs_slices: args.sync_endpoint_slices,
             encryption: if args.encryption { EncryptionMode::On } else { EncryptionMode::Off },
             external_ips: ExternalIps {
@@ -761,6 +767,7 @@ mod tests {
             encryption: false,
             direct_peers: false,
             mcs_api: true,
+            gateway_api: false,
             sync_endpoint_slices: true,
             public_url: Vec::new(),
             external_ip_cidr: Vec::new(),

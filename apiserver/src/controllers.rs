@@ -2,11 +2,13 @@
 //!
 //! Only the replica that publishes runs them.
 
+mod gateways;
 mod imports;
 mod load_balancer_ips;
 mod node_cidrs;
 mod policy_status;
 
+pub use gateways::GatewayController;
 pub use imports::ImportController;
 pub use load_balancer_ips::LoadBalancerAssigner;
 pub use node_cidrs::assign_node_cidrs;

@@ -22,6 +22,7 @@ pub mod load_balancer_pool;
 // One folder for each kind. `kinds` has their table.
 mod cidr_group;
 pub mod endpoint_slice;
+pub mod gateway;
 pub mod namespace;
 pub mod node;
 pub mod pod;
@@ -49,6 +50,7 @@ pub use kinds::{Kind, Object, Objects};
 pub use namespace::Namespace;
 pub use node::Node;
 pub use pod::{Pod, PodLabels, Readiness};
+pub(crate) use policy::selects;
 pub use policy::{Effect, NamedPolicy, PolicyKind, PolicyName};
 pub use prefilter::Prefilter;
 pub use service::{

@@ -15,6 +15,7 @@
 //! - Only keys in [`PublisherKeys`] are ever deleted.
 
 mod cilium_peers;
+mod gateways;
 mod imports;
 mod keys;
 mod lock;
@@ -29,6 +30,7 @@ mod session;
 mod state;
 
 pub use cilium_peers::CiliumPeers;
+pub use gateways::GatewayObjects;
 pub use imports::ImportedServices;
 pub use keys::{PublisherKeys, publisher_keys};
 pub(crate) use policies::{labels_of_other_clusters, published_records};

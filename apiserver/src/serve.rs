@@ -33,7 +33,7 @@ use crate::agents::{AGENT_PORT, AgentConnections};
 use crate::backup::{Backup, BackupState, Copies, Folder, KubernetesObjects, Writers};
 use crate::config::{Config, ObjectSource};
 use crate::controllers::{
-    ImportController, LoadBalancerAssigner, assign_node_cidrs, report_service_policies,
+    GatewayController, ImportController, LoadBalancerAssigner, assign_node_cidrs, report_service_policies,
 };
 use crate::metrics::{ApiserverMetrics, MetricSources};
 use crate::peers::key_files::KeyFiles;
@@ -507,7 +507,10 @@ async fn start_source(
         }
         ObjectSource::Kubernetes { kubeconfig, .. } => {
             let client = connect_kubernetes(kubeconfig.as_deref()).await?;
-            Ok((Source::watch_kubernetes(client.clone(), config.cidrs.ipam, stop), Some(client)))
+            Ok((
+                Source::watch_kubernetes(client.clone(), config.cidrs.ipam, config.has_gateway_api, stop),
+                Some(client),
+            ))
         }
     }
 }
@@ -623,11 +626,12 @@ impl Publishing {
         let (fence, state, pass_seconds) = (publisher.fence(), publisher.state(), publisher.pass_seconds());
         let (without_address, address_problems) = watch::channel(Vec::new());
         let (unwritten, import_problems) = watch::channel(Vec::new());
+        let (refused, gateway_problems) = watch::channel(Vec::new());
         let (is_publisher, problems) = watch_publisher(
             &mut tasks,
             state.clone(),
             source.problems(),
-            [address_problems, import_problems],
+            [address_problems, import_problems, gateway_problems],
         );
         if let Some(kubernetes) = kubernetes {
             if config.has_mcs_api || config.syncs_slices {
@@ -640,6 +644,16 @@ impl Publishing {
                     problems: unwritten,
                 };
                 tasks.spawn_cancellable("imports", async {
+                    Box::pin(controller.run()).await.map(|never| match never {})
+                });
+            }
+            if config.has_gateway_api {
+                let controller = GatewayController {
+                    kubernetes: kubernetes.clone(),
+                    publisher: state.clone(),
+                    problems: refused,
+                };
+                tasks.spawn_cancellable("Gateways", async {
                     Box::pin(controller.run()).await.map(|never| match never {})
                 });
             }
@@ -683,7 +697,7 @@ fn watch_publisher(
     tasks: &mut Tasks,
     mut publisher: watch::Receiver<PublisherState>,
     mut manifest_problems: watch::Receiver<Problems>,
-    [mut address_problems, mut import_problems]: [watch::Receiver<Vec<String>>; 2],
+    [mut address_problems, mut import_problems, mut gateway_problems]: [watch::Receiver<Vec<String>>; 3],
 ) -> (watch::Receiver<bool>, watch::Receiver<Vec<String>>) {
     let (is_publisher_sender, is_publisher) = watch::channel(false);
     let (problems_sender, problems) = watch::channel(Vec::new());
@@ -696,13 +710,15 @@ fn watch_publisher(
             let manifests = manifest_problems.borrow_and_update().iter().map(ToString::to_string).collect();
             let addresses = address_problems.borrow_and_update().clone();
             let imports = import_problems.borrow_and_update().clone();
-            problems_sender.send_replace([manifests, addresses, imports, state.problems].concat());
+            let gateways = gateway_problems.borrow_and_update().clone();
+            problems_sender.send_replace([manifests, addresses, imports, gateways, state.problems].concat());
             let changed = tokio::select! {
                 changed = publisher.changed() => changed,
                 changed = manifest_problems.changed() => changed,
                 // Without a pool, nothing sends any.
                 Ok(()) = address_problems.changed() => Ok(()),
                 Ok(()) = import_problems.changed() => Ok(()),
+                Ok(()) = gateway_problems.changed() => Ok(()),
             };
             if changed.is_err() {
                 // The task that ended is in the same group, which reports its error.

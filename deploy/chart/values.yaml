@@ -141,6 +141,9 @@ proxy:
   enabled: true
   # Requests and limits of each proxy
   resources: {requests: {cpu: 10m, memory: 16Mi}}
+gatewayAPI:
+  # Serve Gateways and routes. Install the CRDs of Gateway API 1.6 first. The apiserver may then read the Secrets of all namespaces
+  enabled: false
 dnsProxy:
   # The answer to a query that no policy allows: nameError (NXDOMAIN) or refused. With refused, musl and c-ares give up early
   dnsRejectResponseCode: nameError

@@ -1,6 +1,7 @@
 //! Rules for HTTP, gRPC, TLS and Kafka, as pods see them.
 
 mod balancing;
+mod gateway;
 mod peers;
 mod trouble;
 
@@ -138,6 +139,7 @@ fn http(rules: &Value) -> Value {
 fn a_request_passes_both_proxies() {
     let Some(mut scene) = Scene::start("l7guest", Flags::default(), "") else { return };
     balancing::one_connection_reaches_all_backends(&mut scene);
+    gateway::requests_reach_both_clusters(&scene);
     both_sides_decide(&scene);
 }
 
@@ -147,6 +149,7 @@ fn pods_send_only_the_requests_that_rules_allow() {
     let mut from_before = scene.connect("client-a2", scene.at("web-b2"));
     assert_eq!(from_before.ask("GET /admin").unwrap().status(), 200);
     balancing::one_connection_reaches_all_backends(&mut scene);
+    gateway::requests_reach_both_clusters(&scene);
     both_sides_decide(&scene);
     assert!(from_before.ask("GET /admin").is_err(), "a connection that bypasses the proxy should be reset");
     grpc_has_streams_and_a_status(&scene);

@@ -42,6 +42,7 @@ mod problem;
 
 mod maps;
 mod records;
+mod routing;
 
 mod address_ranges;
 mod names;
@@ -56,9 +57,9 @@ pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};
 pub use mesh::{
     AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, FirstPacket,
-    HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NodeChange, Obstacle, OtherCni, Part, Pass,
-    PassScope, Preview, Question, ReturnProbe, SeenConnection, Sender, ServiceAddressError, Step, StepKind,
-    UnknownPart, Way,
+    HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NextHop, NodeChange, Obstacle, OtherCni, Part,
+    Pass, PassScope, Preview, Question, ReturnProbe, SeenConnection, Sender, ServiceAddressError, Step,
+    StepKind, UnknownPart, Way,
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};
@@ -69,10 +70,13 @@ pub use policy::{
 };
 pub use prefilter::Prefilter;
 pub use problem::{ApplyError, Problem};
+pub use routing::{RouteEntry, RouteTable, RouteTables, RoutedListener, RoutedRequest, Routing};
 pub use services::drains::DrainedBackend;
 pub use services::dsr::DsrSettings;
 pub use services::outliers::{BackendResults, CalledService, Outliers};
-pub use services::per_request::{BalancedBackend, BalancedFrontend, BalancedServices};
+pub use services::per_request::{
+    BalancedBackend, BalancedFrontend, BalancedServices, GatewayEndpoint, RouteTarget,
+};
 pub use services::reserved_ports::PortSettings;
 pub use services::slow_start::SlowStarts;
 pub use services::{BackendCount, HealthCheck, ServiceSummary};

@@ -11,6 +11,7 @@ mod hosts;
 mod other_cni;
 mod pass;
 mod preview;
+mod proxied_services;
 mod service_address;
 mod trace;
 
@@ -18,7 +19,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use landbridge_bpf_maps::NodeNumber;
 use landbridge_kvstore_schema::{
@@ -32,8 +33,8 @@ use crate::nodes::topology::{MeshNode, Topology};
 use crate::policy::Policies;
 use crate::prefilter::PrefilterLists;
 use crate::records::Records;
+use crate::routing::{RouteNeeds, Routing};
 use crate::services::node_ports;
-use crate::services::per_request::{BalancedServices, balanced_frontends};
 use crate::services::reserved_ports::{PortSettings, ReservedPorts};
 use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
@@ -60,8 +61,8 @@ use crate::names::{LocalEndpoint, LocalNode};
 pub use pass::{NodeChange, Pass, PassScope};
 pub use service_address::ServiceAddressError;
 pub use trace::{
-    Arrival, Departure, Destination, FirstPacket, LiveMaps, MissingPeer, MissingRule, Obstacle, Question,
-    Sender, Step, StepKind, Way,
+    Arrival, Departure, Destination, FirstPacket, LiveMaps, MissingPeer, MissingRule, NextHop, Obstacle,
+    Question, Sender, Step, StepKind, Way,
 };
 
 /// Collects the records of all clusters and computes the map contents of this node.
@@ -90,6 +91,9 @@ pub struct Mesh {
     hosts: Hosts,
     dsr: DsrSettings,
     prefilters: PrefilterLists,
+    routing: Arc<Routing>,
+    /// Cache for `routing`.
+    route_needs: OnceLock<RouteNeeds>,
     /// The last known servers of the Kubernetes API.
     api_servers: Vec<IpAddr>,
     encryption: Encryption,
@@ -164,6 +168,8 @@ impl Mesh {
             hosts: Hosts::new(actual),
             dsr: DsrSettings::default(),
             prefilters: PrefilterLists::new(),
+            routing: Arc::default(),
+            route_needs: OnceLock::new(),
             api_servers: Vec::new(),
             proxy_rules: Arc::default(),
             service_cidrs: Vec::new(),
@@ -468,23 +474,6 @@ impl Mesh {
             (has_limit || ids.is_none_or(|ids| ids.contains(id))).then(|| (*id, parts.called(name, service)))
         });
         called.collect()
-    }
-
-    /// Returns the services that are balanced per request. `actual` is the result of the last pass.
-    pub fn balanced_services(&self, actual: &MapContents) -> BalancedServices {
-        let (has_pods, is_in_mesh) = (!self.endpoints.is_empty(), self.is_in_mesh());
-        let services =
-            self.services.iter().filter(|(_, service)| has_pods && service.balance.per_request.is_some());
-        let services =
-            services.filter_map(|(name, service)| Some((*self.services_in_maps.ids().get(name)?, service)));
-        let frontends: BTreeMap<_, _> =
-            services.flat_map(|service| balanced_frontends(service, actual, &is_in_mesh)).collect();
-        if frontends.is_empty() {
-            return BalancedServices::default();
-        }
-        let [unreachable, lost] = [&self.reachability.unreachable, &self.reachability.lost]
-            .map(|nodes| nodes.iter().filter_map(|node| Some(self.numbers.get(node)?.0)).collect());
-        BalancedServices { frontends, unreachable, lost }
     }
 
     /// Returns the drains that `actual` reflects, if it is the result of the last pass and nothing has changed since.

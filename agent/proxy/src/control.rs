@@ -3,7 +3,7 @@
 //! A request is one byte on a new connection, and maybe a body of JSON. Both sides may be of different versions.
 
 use std::fs::File;
-use std::io::{self, BufReader, IoSlice, IoSliceMut, Write as _};
+use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
@@ -114,6 +114,11 @@ impl Folder {
         self.0.join("services.json")
     }
 
+    /// The [`Routing`](landbridge_agent_mesh::Routing), as JSON, with private keys. The agent replaces it before the services.
+    pub fn routing(&self) -> PathBuf {
+        self.0.join("routing.json")
+    }
+
     /// The names that a proxy leaves to its successor.
     pub(crate) fn names(&self) -> PathBuf {
         self.0.join("names.json")
@@ -148,6 +153,11 @@ impl Folder {
     }
 }
 
+/// Returns the name of a Gateway's interface in the namespace of the proxy, by the ID of its endpoint.
+pub fn gateway_interface(endpoint: u16) -> String {
+    format!("gateway{endpoint}")
+}
+
 /// Reads JSON up to the end of a connection.
 pub(crate) async fn read_body<T: DeserializeOwned>(stream: &mut tokio::net::UnixStream) -> io::Result<T> {
     let mut body = Vec::new();
@@ -169,7 +179,12 @@ impl FollowedFile {
             return None;
         }
         let file = self.0.insert(File::open(path()).ok()?);
-        Some(serde_json::from_reader(BufReader::new(file)))
+        let mut text = Vec::new();
+        Some(
+            file.read_to_end(&mut text)
+                .map_err(serde_json::Error::io)
+                .and_then(|_| serde_json::from_slice(&text)),
+        )
     }
 }
 

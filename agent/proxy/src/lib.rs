@@ -1,4 +1,5 @@
-//! The proxy of a node. It gets the packets that rules for layer 7 apply to, those to services that are balanced per request, and no others.
+//! The proxy of a node. It gets the packets that rules for layer 7 apply to, those to Gateways and to services that are balanced per
+//! request, and no others.
 //!
 //! ```text
 //!            rules.json, sockets          sockets

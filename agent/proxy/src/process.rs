@@ -36,8 +36,8 @@ use tracing::{info, warn};
 
 use crate::control::{Folder, Handover, Request, Sender, TIMEOUT, read_body};
 use crate::dns::{self, DnsEvents, DnsProxy};
-use crate::sockets::{DatagramListener, Intercepted, listen_for_datagrams, port_of};
-use crate::streams::{Balancer, StreamEvents, Streams};
+use crate::sockets::{Arrival, DatagramListener, Intercepted, listen_for_datagrams, port_of};
+use crate::streams::{Balancer, DatagramRoutes, StreamEvents, Streams};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Longest wait for the answers to open queries, at the end. Resolvers wait as long.
@@ -58,7 +58,7 @@ pub struct Events {
     pub streams: StreamEvents,
 }
 
-/// Run the proxy of a node: it enforces the rules for DNS, HTTP, TLS and Kafka in policies, and balances requests
+/// Run the proxy of a node: it enforces the rules for DNS, HTTP, TLS and Kafka in policies, balances requests, and serves Gateways
 ///
 /// It gets its rules and sockets from the agent, and then also works without it. To upgrade it, start the new one: it takes over
 /// from the old one, which ends when its connections have.
@@ -108,6 +108,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         let dns = Rc::new(DnsProxy::new(folder.clone(), maps));
         Proxy {
             balancer: Balancer::new(folder.clone()),
+            datagram_routes: DatagramRoutes::default(),
             folder,
             handover,
             dns,
@@ -156,6 +157,7 @@ struct Proxy {
     dns: Rc<DnsProxy>,
     streams: Streams,
     balancer: Balancer,
+    datagram_routes: DatagramRoutes,
     /// The listeners of each UDP port. The guard ends their tasks.
     ports: BTreeMap<u16, (Vec<OwnedFd>, DropGuard)>,
     /// Ports whose error is logged.
@@ -239,6 +241,7 @@ impl Proxy {
     /// Takes no more queries, and waits for the answers to the open ones.
     async fn finish_queries(&mut self, limit: Duration) {
         self.ports.clear();
+        self.datagram_routes = DatagramRoutes::default();
         self.streams.drain();
         let deadline = Instant::now() + limit;
         while self.dns.is_busy() && Instant::now() < deadline {
@@ -255,6 +258,7 @@ impl Proxy {
         self.streams.set_rules(&self.dns.rules());
         self.streams.release_memory();
         self.balancer.maintain();
+        self.datagram_routes.follow(self.balancer.directory(), &mut self.streams);
         let wanted = self.dns.ports();
         self.ports.retain(|port, _| wanted.contains(port));
         self.failed_ports.retain(|port| wanted.contains(port));
@@ -283,11 +287,15 @@ impl Proxy {
 
     /// Starts the task of a connection, or closes it.
     fn admit(&mut self, stream: TcpStream) {
-        let Some((packet, tag)) = Intercepted::of_connection(&stream) else { return };
+        let Some((packet, arrival)) = Intercepted::of_connection(&stream) else { return };
         self.streams.set_rules(&self.dns.rules());
         let Some(connection) = self.streams.admit(packet, self.dns.selectors(&packet)) else { return };
-        if let Some(tag) = tag {
-            self.streams.serve(connection.balanced_by(self.balancer.caller(&packet, tag)), stream);
+        if let Arrival::Balanced(tag) = arrival {
+            self.streams.serve(connection.for_service(self.balancer.directory(), tag), stream);
+        } else if arrival == Arrival::Gateway {
+            if let Some(connection) = connection.for_gateway(self.balancer.directory()) {
+                self.streams.serve(connection, stream);
+            }
         } else if connection.access().has(|rules| matches!(rules, Layer7Rules::Dns(_))) {
             let serving =
                 dns::tcp::serve(Rc::clone(&self.dns), stream, packet, connection.draining().clone());

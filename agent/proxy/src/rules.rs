@@ -94,8 +94,7 @@ impl Rules {
     /// Returns what a connection may carry from now on. `None` if that stays as it was.
     pub(crate) fn for_open(&self, packet: &Intercepted, selectors: &[u32]) -> Option<Access> {
         // The programs check each of its packets.
-        let without_rules =
-            || self.settings.are_in_maps.then(|| Access { allows_all: true, ..Access::default() });
+        let without_rules = || self.settings.are_in_maps.then(Access::everything);
         self.find(packet, selectors).or_else(without_rules)
     }
 
@@ -133,6 +132,10 @@ impl Rules {
 }
 
 impl Access {
+    pub(crate) fn everything() -> Self {
+        Self { allows_all: true, ..Self::default() }
+    }
+
     /// Returns the verdict on a request that a rule matches, or none.
     pub(crate) const fn verdict(&self, is_matched: bool) -> Verdict {
         match (is_matched || self.allows_all, self.is_audited) {

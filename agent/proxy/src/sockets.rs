@@ -97,6 +97,12 @@ pub fn port_of(socket: &OwnedFd) -> io::Result<u16> {
 
 /// Returns a socket with an address that need not be one of this machine. It does not block.
 pub(crate) fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = transparent(address, kind)?;
+    socket.bind(&address.into())?;
+    Ok(socket)
+}
+
+fn transparent(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
     if address.is_ipv4() {
         socket.set_ip_transparent_v4(true)?;
@@ -106,7 +112,6 @@ pub(crate) fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     }
     // Connections to different servers can share a port.
     setsockopt(&socket, IpBindAddressNoPort, &(kind == Type::STREAM))?;
-    socket.bind(&address.into())?;
     Ok(socket)
 }
 
@@ -134,6 +139,16 @@ pub struct Intercepted {
     pub peer: u32,
 }
 
+/// Why a connection has come to the proxy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Arrival {
+    WithRules,
+    /// The server is a service that is balanced per request. The number is the tag of the client.
+    Balanced(u32),
+    /// It has no mark, so it has come through the interface of a Gateway. The identity of its client is unknown.
+    Gateway,
+}
+
 impl Intercepted {
     /// `None` if the programs have not set the mark.
     fn new(ends: [SocketAddr; 2], is_tcp: bool, mark: u32) -> Option<Self> {
@@ -142,14 +157,16 @@ impl Intercepted {
         Some(Self { client, server, is_tcp, is_ingress: direction == Direction::Ingress, peer })
     }
 
-    /// Also returns the tag of the client, if the server is a service that is balanced per request.
-    pub(crate) fn of_connection(stream: &TcpStream) -> Option<(Self, Option<u32>)> {
-        let mark = SockRef::from(stream).mark().ok()?;
-        let found =
-            Self::new([stream.peer_addr().ok()?, stream.local_addr().ok()?], true, mark & !Proxy::BALANCED)?;
-        Some(match mark & Proxy::BALANCED {
-            0 => (found, None),
-            _ => (Self { peer: identity::WORLD, ..found }, Some(found.peer)),
+    /// `None` if the connection has ended.
+    pub(crate) fn of_connection(stream: &TcpStream) -> Option<(Self, Arrival)> {
+        let (mark, ends) =
+            (SockRef::from(stream).mark().ok()?, [stream.peer_addr().ok()?, stream.local_addr().ok()?]);
+        Some(match (Self::new(ends, true, mark & !Proxy::BALANCED), mark & Proxy::BALANCED) {
+            (Some(found), 0) => (found, Arrival::WithRules),
+            (Some(found), _) => (Self { peer: identity::WORLD, ..found }, Arrival::Balanced(found.peer)),
+            (None, _) => {
+                (Self::new(ends, true, Proxy::mark(Direction::Ingress, identity::WORLD))?, Arrival::Gateway)
+            }
         })
     }
 
@@ -167,11 +184,31 @@ impl Intercepted {
     pub(crate) async fn connect(&self) -> io::Result<TcpStream> {
         let client = self.client.ip();
         let source = if self.is_hairpin() { hairpin_address(&client.into()).into() } else { client };
-        let socket = bind((source, 0).into(), Type::STREAM)?;
-        socket.set_mark(if self.is_ingress || self.is_hairpin() { Proxy::INGRESS } else { Proxy::EGRESS })?;
-        tune(&socket)?;
-        timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(self.server)).await?
+        let mark = if self.is_ingress || self.is_hairpin() { Proxy::INGRESS } else { Proxy::EGRESS };
+        connect(source, self.server, mark).await
     }
+
+    /// Connects to the server from the interface of a Gateway, which is the client.
+    pub(crate) async fn connect_as_gateway(&self) -> io::Result<TcpStream> {
+        connect(self.client.ip(), self.server, 0).await
+    }
+}
+
+async fn connect(source: IpAddr, server: SocketAddr, mark: u32) -> io::Result<TcpStream> {
+    let socket = bind((source, 0).into(), Type::STREAM)?;
+    socket.set_mark(mark)?;
+    tune(&socket)?;
+    timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(server)).await?
+}
+
+/// Returns the socket for the datagrams that arrive at the interface of a Gateway. That of a successor takes them over.
+pub(crate) fn listen_as_gateway(address: SocketAddr, interface: &str) -> io::Result<UdpSocket> {
+    let socket = transparent(address, Type::DGRAM)?;
+    socket.set_reuse_address(true)?;
+    // Queries that rules for DNS apply to have the same destination, but another interface.
+    socket.bind_device(Some(interface.as_bytes()))?;
+    socket.bind(&address.into())?;
+    UdpSocket::from_std(socket.into())
 }
 
 /// A UDP socket of [`listen_for_datagrams`].
@@ -182,6 +219,8 @@ pub(crate) struct DatagramListener {
 
 impl DatagramListener {
     pub(crate) fn new(socket: Socket, port: u16) -> io::Result<Self> {
+        // Gateways may listen at the same port.
+        socket.set_reuse_address(true)?;
         Ok(Self { socket: UdpSocket::from_std(socket.into())?, port })
     }
 

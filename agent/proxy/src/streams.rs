@@ -1,8 +1,9 @@
-//! Connections with rules for HTTP, TLS or Kafka, and those to services that are balanced per request.
+//! Connections with rules for HTTP, TLS or Kafka, and those to Gateways and to services that are balanced per request.
 //!
 //! ```text
 //! main thread: Streams::admit ─► worker thread: the first bytes ─┬─► http
 //!                                                                ├─► kafka
+//!                                                                ├─► gateway ─► http, or a tunnel
 //!                                                                ├─► tls ───────────────┐
 //!                                                                └─► nothing to check ──┴─► tunnel
 //! ```
@@ -13,11 +14,13 @@
 
 mod balancer;
 mod events;
+mod gateway;
 mod http;
 mod kafka;
 mod quota;
 mod server_stream;
 mod tls;
+mod transport;
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -41,10 +44,13 @@ use tracing::debug;
 pub(crate) use balancer::Balancer;
 pub use balancer::{Allowance, ResultCounts};
 pub use events::{Details, HttpDetails, KafkaDetails, Outcome, RequestCount, RequestEvent, StreamEvents};
+pub(crate) use gateway::DatagramRoutes;
 
-use self::balancer::Caller;
+use self::balancer::{Caller, Directory, Target};
 use self::events::Recorder;
+use self::gateway::GatewayPort;
 use self::quota::{Quotas, Share};
+use self::transport::{Transport, plain, reset, socket};
 use crate::rules::{Access, Rules};
 use crate::sockets::Intercepted;
 
@@ -82,10 +88,19 @@ pub(crate) struct Connection {
     rules: Mutex<(watch::Receiver<Arc<Rules>>, Arc<Access>)>,
     /// Selects backends, if the server is a service that is balanced per request.
     caller: Option<Arc<Caller>>,
+    /// `None` if no routes can apply.
+    routes: Option<(Arc<Directory>, Parent)>,
     share: Share,
     draining: CancellationToken,
     recorder: Arc<Mutex<Recorder>>,
     _open: TaskTrackerToken,
+}
+
+/// What a connection goes to, if that may have routes.
+enum Parent {
+    /// With the tag of the client.
+    Service(u32),
+    Gateway(GatewayPort),
 }
 
 impl Streams {
@@ -135,6 +150,7 @@ impl Streams {
             selectors,
             rules: Mutex::new((rules, access)),
             caller: None,
+            routes: None,
             share,
             draining,
             recorder,
@@ -145,13 +161,18 @@ impl Streams {
     /// Hands a connection to the next worker.
     pub(crate) fn serve(&mut self, connection: Connection, stream: TcpStream) {
         let stream = stream.into_std();
-        self.next_worker = (self.next_worker + 1) % self.workers.len();
-        self.workers[self.next_worker].0.spawn(async move {
+        self.spawn(async move {
             let Intercepted { client, server, .. } = connection.packet;
             if let Err(error) = async { connection.serve(TcpStream::from_std(stream?)?).await }.await {
                 debug!(%error, %client, %server, "connection closed");
             }
         });
+    }
+
+    /// Runs a task on the next worker, at most until that ends.
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.next_worker = (self.next_worker + 1) % self.workers.len();
+        self.workers[self.next_worker].0.spawn(task);
     }
 
     /// Releases the memory of connections that have ended.
@@ -189,8 +210,20 @@ impl Drop for Streams {
 }
 
 impl Connection {
-    pub(crate) fn balanced_by(self, caller: Arc<Caller>) -> Self {
-        Self { caller: Some(caller), ..self }
+    /// The server is a service that is balanced per request, and the client has this tag.
+    pub(crate) fn for_service(self, directory: &Arc<Directory>, tag: u32) -> Self {
+        let caller =
+            directory.caller((self.packet.client.ip(), tag.into()), Target::Frontend(self.packet.server));
+        Self { caller: Some(caller), routes: Some((Arc::clone(directory), Parent::Service(tag))), ..self }
+    }
+
+    /// Returns `None` unless the server is a Gateway.
+    pub(crate) fn for_gateway(self, directory: &Arc<Directory>) -> Option<Self> {
+        let gateway = GatewayPort::new(
+            directory.routes().gateway_at(self.packet.server.ip())?,
+            self.packet.server.port(),
+        );
+        Some(Self { routes: Some((Arc::clone(directory), Parent::Gateway(gateway))), ..self })
     }
 
     /// Returns what the present rules allow.
@@ -215,19 +248,23 @@ impl Connection {
 
     async fn serve(mut self, mut client: TcpStream) -> io::Result<()> {
         let mut first = BytesMut::new();
+        if matches!(self.routes, Some((_, Parent::Gateway(_)))) {
+            return Box::pin(gateway::serve(self, client)).await;
+        }
         if let Some(caller) = &self.caller {
             caller.wait_for_service().await.inspect_err(|_| reset(&client))?;
             let read = read_first(&mut client, &mut first, http::may_begin_request);
             timeout(DETECTION_TIMEOUT, read).await.unwrap_or(Ok(()))?;
             if first.len() >= FIRST_BYTES && http::may_begin_request(&first) {
-                return http::serve(self, client, first.freeze()).await;
+                return http::serve(self, plain(client), first.freeze()).await;
             }
             // Another protocol keeps its backend.
             let backend = caller
                 .select_once()
                 .ok_or(io::ErrorKind::ConnectionRefused)
                 .inspect_err(|_| reset(&client))?;
-            (self.packet.server, self.packet.peer, self.caller) = (backend.address, backend.identity, None);
+            (self.packet.server, self.packet.peer) = (backend.address, backend.identity);
+            (self.caller, self.routes) = (None, None);
             let access = self.rules().for_backend(&self.packet);
             lock(&self.rules).1 = Arc::new(access);
         }
@@ -244,7 +281,7 @@ impl Connection {
                 Box::pin(kafka::serve(&self, client, first)).await
             }
             Some(b'A'..=b'z' | b'\r') if access.has(|rules| matches!(rules, Layer7Rules::Http(_))) => {
-                http::serve(self, client, first.freeze()).await
+                http::serve(self, plain(client), first.freeze()).await
             }
             None if !access.lists.is_empty() => Ok(()),
             byte => {
@@ -267,18 +304,19 @@ impl Connection {
         is_allowed: impl Fn(&Access) -> bool,
     ) -> io::Result<()> {
         let server = self.packet.connect().await.inspect_err(|_| reset(&client))?;
-        self.tunnel([(client, first), (server, Bytes::new())], is_allowed).await
+        self.tunnel([(plain(client), first), (plain(server), Bytes::new())], is_allowed).await
     }
 
     /// Copies bytes in both directions, while the rules allow it. Each side comes with those that were read from it.
     async fn tunnel(
         &self,
-        sides: [(TcpStream, Bytes); 2],
+        sides: [(Transport, Bytes); 2],
         is_allowed: impl Fn(&Access) -> bool,
     ) -> io::Result<()> {
         let [(mut client, of_client), (mut server, of_server)] = sides;
         let copy = async {
             tokio::try_join!(server.write_all(&of_client), client.write_all(&of_server))?;
+            tokio::try_join!(server.flush(), client.flush())?;
             drop((of_client, of_server));
             copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await
         };
@@ -288,7 +326,7 @@ impl Connection {
             copied = copy => copied.map(drop),
             () = denied => Err(io::ErrorKind::PermissionDenied.into()),
         };
-        copied.inspect_err(|_| [&client, &server].into_iter().for_each(reset))
+        copied.inspect_err(|_| [&client, &server].map(socket).into_iter().for_each(reset))
     }
 }
 
@@ -307,12 +345,6 @@ async fn read_first(
         }
     }
     Ok(())
-}
-
-/// Lets the other side see an error, instead of the regular end of the data.
-fn reset(stream: &TcpStream) {
-    // It fails only if the connection has ended.
-    let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
 /// The panic of one task must not stop the others.

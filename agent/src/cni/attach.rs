@@ -16,6 +16,7 @@ use super::invocation::{NetworkConfig, Target};
 use super::namespace::{ContainerNamespace, network_error};
 use crate::host::netlink::{Interface, Mac, Netlink};
 use crate::host::node_network::{NodeNetworkError, host_prefix_len};
+use crate::host::pod_network::set_up_host_side;
 use crate::host::sysctl;
 
 /// Number of the routing table of a further interface in a container, without the interface's index.
@@ -161,7 +162,8 @@ async fn create_interface(
         netlink.limit_rate(pod.index, allocation.rate_limits.egress).await?;
         Ok(mac)
     })?;
-    set_up_node(&netlink, &host, allocation, pod_mac).await.map_err(failed)?;
+    let addresses: Vec<_> = allocation.addresses.iter().map(|(address, _)| *address).collect();
+    set_up_host_side(&netlink, &allocation.host_interface, &addresses, pod_mac).await.map_err(failed)?;
     netlink
         .limit_rate(host.index, allocation.rate_limits.ingress)
         .await
@@ -219,23 +221,6 @@ fn is_default(route: &RouteMessage, gateway: IpAddr) -> bool {
     route.header.destination_prefix_length == 0
         && route.header.address_family == family
         && route.header.kind == RouteType::Unicast
-}
-
-async fn set_up_node(
-    netlink: &Netlink,
-    host: &Interface,
-    allocation: &Allocation,
-    pod_mac: Mac,
-) -> Result<(), NodeNetworkError> {
-    if allocation.has_ipv6() {
-        sysctl::disable_link_local_address(&allocation.host_interface)?;
-    }
-    sysctl::set_ipv6(&allocation.host_interface, allocation.has_ipv6())?;
-    netlink.set_up(host.index, None).await?;
-    for (address, _) in &allocation.addresses {
-        netlink.set_neighbour(host.index, *address, pod_mac).await?;
-    }
-    Ok(())
 }
 
 /// Compares the interface of a container with the result of ADD.

@@ -13,6 +13,7 @@
 //!   activated, and on deletion the interface goes first, then its programs, then the address.
 //! - Activated endpoints are on disk, see [`EndpointTable`].
 
+mod gateways;
 mod published;
 pub(crate) mod record;
 mod requests;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{env, io};
 
 use anyhow::Context as _;
-use landbridge_agent_mesh::{BalancedServices, ProxyRules};
+use landbridge_agent_mesh::{BalancedServices, ProxyRules, Routing};
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
 use landbridge_kvstore_schema::ProxyState;
@@ -36,12 +36,17 @@ pub(crate) struct ProxyKeeper {
     folder: Folder,
     maps: ProxyMaps,
     options: Options,
+    namespace: OwnedFd,
+    /// Whether this agent has created it.
+    is_namespace_new: bool,
     /// The rules in the file. `None` until it is written.
     rules: Option<Arc<ProxyRules>>,
     /// See [`Settings::are_in_maps`].
     are_in_maps: bool,
     /// The services in their file. `None` until it is written.
     services: Option<BalancedServices>,
+    /// Likewise.
+    routing: Option<Arc<Routing>>,
     /// The proxies that this agent has started, and that have not ended.
     children: Vec<Child>,
     /// `None` before the first start.
@@ -84,6 +89,7 @@ impl ProxyKeeper {
         let own = Sender { version: env!("CARGO_PKG_VERSION").to_owned(), is_supervised: false };
         let is_outdated =
             running.as_ref().is_some_and(|running| !running.sender.is_supervised && running.sender != own);
+        let is_namespace_new = running.is_none();
         let (namespace, listeners) = if let Some(Handover { namespace, mut listeners, .. }) = running {
             // The proxy closes the others when no rule has their port.
             listeners.retain(|socket| has_port(socket, dns::PORT) || has_port(socket, LISTENER_PORT));
@@ -116,9 +122,12 @@ impl ProxyKeeper {
             folder,
             maps,
             options,
+            namespace: handover.namespace.try_clone()?,
+            is_namespace_new,
             rules: None,
             are_in_maps: false,
             services: None,
+            routing: None,
             children,
             last_start: None,
             next_check,
@@ -141,8 +150,23 @@ impl ProxyKeeper {
         is_written
     }
 
-    /// Gives the proxy the backends that the maps have. Returns false if that has to be repeated.
-    pub(crate) fn publish_services(&mut self, services: BalancedServices) -> bool {
+    /// Returns its network namespace, and whether an earlier agent had another one.
+    pub(crate) const fn namespace(&self) -> (&OwnedFd, bool) {
+        (&self.namespace, self.is_namespace_new)
+    }
+
+    /// Gives the proxy the routes, and then the backends that the maps have. Returns false if that has to be repeated.
+    pub(crate) fn publish_services(&mut self, routing: &Arc<Routing>, services: BalancedServices) -> bool {
+        // A node that serves nothing needs no keys on its disk.
+        let routing = if services.frontends.is_empty() && services.gateways.is_empty() {
+            &Arc::default()
+        } else {
+            routing
+        };
+        if self.routing.as_ref() != Some(routing) && !write_json(&self.folder.routing(), routing) {
+            return false;
+        }
+        self.routing = Some(Arc::clone(routing));
         if self.services.as_ref() == Some(&services) {
             return true;
         }
@@ -175,7 +199,9 @@ impl ProxyKeeper {
     }
 
     fn has_services(&self) -> bool {
-        self.services.as_ref().is_some_and(|services| !services.frontends.is_empty())
+        self.services
+            .as_ref()
+            .is_some_and(|services| !services.frontends.is_empty() || !services.gateways.is_empty())
     }
 
     /// Starts a proxy if pods need one, and none has shown a sign of life for a second. Queries wait for a further second.

@@ -19,6 +19,7 @@
 
 mod desired_routes;
 mod faults;
+mod gateways;
 mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +37,9 @@ use landbridge_daemon::chain;
 use landbridge_daemon::heap;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::{FeedEvent, Write};
-use landbridge_kvstore_schema::{FailoverReport, IpPrefix, Keyspace, NamespacedName, WireGuardKind};
+use landbridge_kvstore_schema::{
+    FailoverReport, IpPrefix, Keyspace, NamespacedName, NodeGateways, WireGuardKind,
+};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
@@ -85,6 +88,8 @@ pub(crate) struct Reconciler {
     faults: Faults,
     /// `None` if the kernel cannot have a proxy.
     proxy: Option<ProxyKeeper>,
+    /// When Gateways may get endpoints again, after an error.
+    next_gateways: Instant,
     /// Problems that are logged and not solved yet.
     problems: BTreeSet<Problem>,
     /// The problems for the node report.
@@ -146,6 +151,8 @@ pub(crate) struct Outputs {
     /// `None` before the store is read.
     pub(crate) prefilter: watch::Sender<Option<Prefilter>>,
     pub(crate) return_probes: watch::Sender<Vec<ReturnProbe>>,
+    /// `None` before the maps are written.
+    pub(crate) gateways: watch::Sender<Option<NodeGateways>>,
     /// Each new value starts a check for sockets with a stale backend.
     pub(crate) socket_checks: watch::Sender<()>,
     pub(crate) pass_duration: Histogram,
@@ -211,6 +218,7 @@ impl Reconciler {
             reachability: Arc::default(),
             faults: Faults::default(),
             proxy: node.proxy,
+            next_gateways: Instant::now(),
             problems: BTreeSet::new(),
             reported: Arc::default(),
             failovers: Arc::default(),
@@ -221,6 +229,7 @@ impl Reconciler {
             inputs,
             outputs,
         };
+        reconciler.forget_old_gateways().await?;
         reconciler.update_endpoints();
         reconciler.check_addresses().await?;
         reconciler.pass().await;
@@ -301,6 +310,7 @@ impl Reconciler {
                 // The maps may already have what the request waits for.
                 self.endpoints.answer_pending(&self.mesh, &self.datapath);
             }
+            self.report_gateways();
             self.publish_status();
         }
     }
@@ -463,6 +473,7 @@ impl Reconciler {
         self.check_addresses().await?;
         self.check_pod_cidr()?;
         let checked = self.endpoints.delete_without_interface(&mut self.datapath).await;
+        self.follow_gateways().await;
         self.update_endpoints();
         self.is_dirty |= self.mesh.check_unmanaged_pods();
         if let Err(error) = checked {
@@ -496,6 +507,7 @@ impl Reconciler {
     async fn pass(&mut self) {
         let begin = Instant::now();
         self.progress.check_deadline(begin);
+        self.follow_gateways().await;
         self.is_dirty = false;
         let scope = if self.progress.is_running() {
             let Pass { scope, nodes, .. } = block_in_place(|| self.write_maps());
@@ -555,7 +567,8 @@ impl Reconciler {
         };
         let is_written = self.datapath.write_maps(&pass.writes) && has_rules && has_tunnel_ends;
         let services = || self.mesh.balanced_services(self.datapath.maps());
-        let has_services = self.proxy.as_mut().is_none_or(|proxy| proxy.publish_services(services()));
+        let has_services =
+            self.proxy.as_mut().is_none_or(|proxy| proxy.publish_services(self.mesh.routing(), services()));
         if !is_written || !has_services || !self.proxy.as_mut().is_none_or(ProxyKeeper::confirm) {
             self.is_dirty = true;
             self.mesh.recompute();

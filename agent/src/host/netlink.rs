@@ -376,6 +376,45 @@ impl Netlink {
         outcome.map_err(failed(format!("add the rule for the mark {bits:#x}")))
     }
 
+    /// Lets packets from an address use another routing table if the bits `mask` of their mark are `mark`.
+    pub(crate) async fn add_rule_from_with_mark(
+        &self,
+        address: IpAddr,
+        (mark, mask): (u32, u32),
+        table: u32,
+    ) -> Result<(), NetlinkError> {
+        let mut rule = self.handle.rule().add().fw_mark(mark).table_id(table).action(RuleAction::ToTable);
+        rule.message_mut().attributes.push(RuleAttribute::FwMask(mask));
+        let outcome = match address {
+            IpAddr::V4(address) => rule.v4().source_prefix(address, 32).execute().await,
+            IpAddr::V6(address) => rule.v6().source_prefix(address, 128).execute().await,
+        };
+        outcome.map_err(failed(format!("add the rule for packets from {address}")))
+    }
+
+    /// Removes the rules of a family for a routing table, and those for packets from an interface.
+    pub(crate) async fn remove_rules(
+        &self,
+        is_ipv4: bool,
+        table: u32,
+        interface: &str,
+    ) -> Result<(), NetlinkError> {
+        let listed =
+            self.handle.rule().get(if is_ipv4 { rtnetlink::IpVersion::V4 } else { rtnetlink::IpVersion::V6 });
+        let rules: Vec<_> =
+            listed.execute().try_collect().await.map_err(failed("list the rules".to_owned()))?;
+        let marks = [RuleAttribute::Table(table), RuleAttribute::Iifname(interface.to_owned())];
+        for rule in rules.into_iter().filter(|rule| marks.iter().any(|mark| rule.attributes.contains(mark))) {
+            self.handle
+                .rule()
+                .del(rule)
+                .execute()
+                .await
+                .map_err(failed(format!("remove a rule of interface {interface}")))?;
+        }
+        Ok(())
+    }
+
     /// Delivers all packets of a family that arrive at an interface to local sockets, by a routing table for that.
     pub(crate) async fn accept_all_addresses(
         &self,
@@ -399,7 +438,7 @@ impl Netlink {
         };
         added.map_err(failed(format!("add the rule for packets from interface {interface}")))?;
         route.header.kind = RouteType::Local;
-        self.add_route(route, "local default").await
+        self.replace_route(route, "local default").await
     }
 
     /// Removes a route, if it exists.

@@ -4,7 +4,10 @@ use std::net::IpAddr;
 
 use landbridge_kvstore_schema::IpPrefix;
 
+use super::netlink::{Mac, Netlink};
+use super::node_network::NodeNetworkError;
 use super::pod_cidr::PodCidr;
+use super::sysctl;
 
 /// Where the addresses of pods come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,4 +67,26 @@ impl PodNetwork {
     pub(crate) fn has_ipv6(self) -> bool {
         self.routers().iter().any(IpAddr::is_ipv6)
     }
+}
+
+/// Sets the node's end of a pod's veth pair up.
+///
+/// # Errors
+/// The step that the kernel has refused.
+pub(crate) async fn set_up_host_side(
+    netlink: &Netlink,
+    name: &str,
+    addresses: &[IpAddr],
+    pod_mac: Mac,
+) -> Result<(), NodeNetworkError> {
+    let (index, has_ipv6) = (netlink.existing(name).await?.index, addresses.iter().any(IpAddr::is_ipv6));
+    if has_ipv6 {
+        sysctl::disable_link_local_address(name)?;
+    }
+    sysctl::set_ipv6(name, has_ipv6)?;
+    netlink.set_up(index, None).await?;
+    for address in addresses {
+        netlink.set_neighbour(index, *address, pod_mac).await?;
+    }
+    Ok(())
 }

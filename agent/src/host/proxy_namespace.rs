@@ -1,4 +1,6 @@
 //! The network namespace of the proxy. It accepts packets for any address, and sends all its own ones to the node.
+//!
+//! Each Gateway has a further interface there, which the node treats as that of a pod.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,12 +9,14 @@ use std::{panic, thread};
 
 use anyhow::Context as _;
 use landbridge_bpf_maps::Proxy;
-use landbridge_proxy::control::INTERFACE;
+use landbridge_proxy::control::{INTERFACE, gateway_interface};
 use landbridge_proxy::{dns, sockets};
 use rtnetlink::packet_route::route::RouteHeader;
-use rustix::thread::UnshareFlags;
+use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
+use tokio::task::block_in_place;
 
-use super::netlink::Netlink;
+use super::netlink::{Mac, Netlink};
+use super::pod_network::set_up_host_side;
 use super::sysctl;
 
 /// The node's end of the veth pair.
@@ -21,6 +25,19 @@ pub(crate) const PROXY_INTERFACE: &str = "lb_proxy";
 const LOCAL_TABLE: u32 = 9;
 /// The routing table of the sockets that enforce ingress rules.
 const INGRESS_TABLE: u32 = 10;
+/// The routing table of a Gateway, without the ID of its endpoint.
+const FIRST_GATEWAY_TABLE: u32 = 1_000;
+/// The marks of a Gateway's sockets, each with its mask: without the bits of the proxy, or one of the datapath's own marks, which
+/// an accepted connection may have got from its SYN.
+const GATEWAY_MARKS: [(u32, u32); 2] = [(0, Proxy::EGRESS | Proxy::INGRESS), (1 << 30, 1 << 30)];
+
+/// The interface of a Gateway.
+pub(crate) struct GatewayInterface<'a> {
+    pub(crate) endpoint: u16,
+    pub(crate) addresses: &'a [IpAddr],
+    pub(crate) host_interface: &'a str,
+    pub(crate) host_mac: Mac,
+}
 
 /// Returns a gateway of each IP family. No packet has these addresses: they stand for a MAC address.
 fn gateways(number: u8) -> [IpAddr; 2] {
@@ -33,24 +50,86 @@ fn gateways(number: u8) -> [IpAddr; 2] {
 /// # Errors
 /// The step that the kernel has refused.
 pub(crate) fn create(mtu: u32, has_ipv6: bool) -> anyhow::Result<(OwnedFd, Vec<OwnedFd>)> {
-    let run = || {
-        tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(async {
-            let node = Netlink::connect()?;
-            #[expect(unsafe_code, reason = "only `FILES` makes this call unsafe")]
-            // SAFETY: the thread keeps the file descriptors of the process.
-            unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }
-                .context("cannot create a network namespace")?;
-            let namespace = File::open("/proc/thread-self/ns/net")?;
-            node.add_veth((PROXY_INTERFACE, INTERFACE), Proxy::HOST_MAC, namespace.as_fd(), mtu).await?;
-            configure(&Netlink::connect()?, has_ipv6).await?;
-            let mut listeners =
-                vec![sockets::listen_for_connections().context("cannot listen for connections")?];
-            listeners
-                .extend(sockets::listen_for_datagrams(dns::PORT).context("cannot listen for DNS queries")?);
-            Ok((namespace.into(), listeners))
-        })
-    };
+    on_own_thread(async || {
+        let node = Netlink::connect()?;
+        #[expect(unsafe_code, reason = "only `FILES` makes this call unsafe")]
+        // SAFETY: the thread keeps the file descriptors of the process.
+        unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }
+            .context("cannot create a network namespace")?;
+        let namespace = File::open("/proc/thread-self/ns/net")?;
+        node.add_veth((PROXY_INTERFACE, INTERFACE), Proxy::HOST_MAC, namespace.as_fd(), mtu).await?;
+        configure(&Netlink::connect()?, has_ipv6).await?;
+        let mut listeners = vec![sockets::listen_for_connections().context("cannot listen for connections")?];
+        listeners.extend(sockets::listen_for_datagrams(dns::PORT).context("cannot listen for DNS queries")?);
+        Ok((namespace.into(), listeners))
+    })
+}
+
+/// Runs steps that leave the network namespace of the node.
+fn on_own_thread<T: Send>(steps: impl AsyncFnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
+    let run = || tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(steps());
     thread::scope(|scope| scope.spawn(run).join().unwrap_or_else(|panic| panic::resume_unwind(panic)))
+}
+
+fn enter(namespace: &OwnedFd) -> anyhow::Result<Netlink> {
+    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+        .context("cannot enter the namespace of the proxy")?;
+    Ok(Netlink::connect()?)
+}
+
+impl GatewayInterface<'_> {
+    /// Creates the veth pair, in place of an earlier one. Returns the MAC address of the proxy's end. It blocks.
+    ///
+    /// The namespace does not get the addresses, or it would drop the Gateway's own packets when rules for layer 7 bring them back.
+    ///
+    /// # Errors
+    /// The step that the kernel has refused.
+    pub(crate) async fn create(&self, node: &Netlink, namespace: &OwnedFd, mtu: u32) -> anyhow::Result<Mac> {
+        let (name, table) =
+            (gateway_interface(self.endpoint), FIRST_GATEWAY_TABLE + u32::from(self.endpoint));
+        node.remove_link(self.host_interface).await?;
+        block_in_place(|| self.remove_from(namespace))?;
+        node.add_veth((self.host_interface, &name), self.host_mac, namespace.as_fd(), mtu).await?;
+        let configure = async || {
+            let (netlink, has_ipv6) = (enter(namespace)?, self.addresses.iter().any(IpAddr::is_ipv6));
+            let (loopback, own) = (netlink.existing("lo").await?.index, netlink.existing(&name).await?);
+            sysctl::disable_reverse_path_filter(&name)?;
+            if has_ipv6 {
+                sysctl::disable_link_local_address(&name)?;
+            }
+            sysctl::set_ipv6(&name, has_ipv6)?;
+            netlink.set_up(own.index, None).await?;
+            for &address in self.addresses {
+                let next_hop = gateways(1)[usize::from(address.is_ipv6())];
+                netlink.set_neighbour(own.index, next_hop, self.host_mac).await?;
+                netlink.add_default_route(own.index, next_hop, table).await?;
+                for mark in GATEWAY_MARKS {
+                    netlink.add_rule_from_with_mark(address, mark, table).await?;
+                }
+                netlink.accept_all_addresses((&name, loopback), address.is_ipv4(), LOCAL_TABLE).await?;
+            }
+            Ok(own.mac)
+        };
+        let mac = block_in_place(|| on_own_thread(configure))?;
+        set_up_host_side(node, self.host_interface, self.addresses, mac).await?;
+        Ok(mac)
+    }
+
+    /// Removes the proxy's end and its rules, if they exist. It blocks.
+    ///
+    /// # Errors
+    /// The step that the kernel has refused.
+    pub(crate) fn remove_from(&self, namespace: &OwnedFd) -> anyhow::Result<()> {
+        on_own_thread(async || {
+            let (netlink, name) = (enter(namespace)?, gateway_interface(self.endpoint));
+            for address in self.addresses {
+                netlink
+                    .remove_rules(address.is_ipv4(), FIRST_GATEWAY_TABLE + u32::from(self.endpoint), &name)
+                    .await?;
+            }
+            Ok(netlink.remove_link(&name).await.map(drop)?)
+        })
+    }
 }
 
 async fn configure(netlink: &Netlink, has_ipv6: bool) -> anyhow::Result<()> {

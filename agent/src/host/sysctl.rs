@@ -105,10 +105,12 @@ pub(crate) fn prepare_for_proxy(first_port: u16, has_ipv6: bool) -> Result<(), S
     }
     // A client has only a few thousand ports here for each server.
     write(&setting("tcp_max_tw_buckets"), "0")?;
-    // New namespaces inherit it. The check would fail on an interface without addresses.
-    ["all", landbridge_proxy::control::INTERFACE]
-        .into_iter()
-        .try_for_each(|interface| write(&reverse_path(interface), "0"))
+    ["all", landbridge_proxy::control::INTERFACE].into_iter().try_for_each(disable_reverse_path_filter)
+}
+
+/// New namespaces inherit the filter. It would drop all packets on an interface without addresses.
+pub(crate) fn disable_reverse_path_filter(interface: &str) -> Result<(), SysctlError> {
+    write(&reverse_path(interface), "0")
 }
 
 /// Makes the kernel forget the path MTUs that it has learned for IPv4.

@@ -7,7 +7,9 @@ use landbridge_api::trace::trace_server::Trace;
 use landbridge_api::trace::{
     ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, FindRequest, FindResponse, Pod,
 };
-use landbridge_kvstore_schema::{LandbridgeRecord, LocalService, NamespacedName, ObjectName};
+use landbridge_kvstore_schema::{
+    Gateway, LandbridgeRecord, LocalPod, LocalService, NamespacedName, ObjectName,
+};
 use tonic::{Request, Response, Status};
 
 use super::AdminContext;
@@ -21,7 +23,7 @@ impl Trace for TraceService {
     async fn depart(&self, request: Request<DepartRequest>) -> Result<Response<DepartResponse>, Status> {
         let mut request = request.into_inner();
         if request.node.is_empty() {
-            let pod = self.sender(&request.pod)?;
+            let pod = self.sender(&request.pod).await?;
             if pod.host_network {
                 request.pod.clear();
             }
@@ -38,9 +40,7 @@ impl Trace for TraceService {
     }
 
     async fn find(&self, request: Request<FindRequest>) -> Result<Response<FindResponse>, Status> {
-        let name = &request.get_ref().name;
-        let found = self.find_import(name).await?;
-        Ok(Response::new(found.unwrap_or(find(&*self.objects()?, name))))
+        Ok(Response::new(self.look_up(&request.get_ref().name).await?))
     }
 }
 
@@ -49,20 +49,33 @@ impl TraceService {
         self.0.objects.borrow().clone().ok_or(AdminError::Starting)
     }
 
-    /// An import is no object of the source: it exists only as a record.
-    async fn find_import(&self, name: &str) -> Result<Option<FindResponse>, AdminError> {
-        let name = name.parse::<NamespacedName>().ok().filter(|name| name.exported_name().is_some());
-        let Some(key) = name.as_ref().map(LocalService::key) else { return Ok(None) };
-        let Some(record) = self.0.store.get(&key.to_string()).await? else { return Ok(None) };
+    /// Imports, and the pods and Services of Gateways, need not be objects of the source.
+    async fn look_up(&self, text: &str) -> Result<FindResponse, AdminError> {
+        let found = find(&*self.objects()?, text);
+        let Some(name) =
+            text.parse::<NamespacedName>().ok().filter(|_| !found.is_service && found.pod.is_none())
+        else {
+            return Ok(found);
+        };
+        if let Some(record) = self.0.store.get(&LocalPod::key(&name).to_string()).await? {
+            let node = LocalPod::decode(&record.key, &record.value)?.node.to_string();
+            return Ok(FindResponse {
+                pod: Gateway::is_pod(&name).then(|| Pod { node, ..Pod::default() }),
+                ..found
+            });
+        }
+        let Some(record) = self.0.store.get(&LocalService::key(&name).to_string()).await? else {
+            return Ok(found);
+        };
         let ports = LocalService::decode(&record.key, &record.value)?.ports;
         let service_ports = ports.iter().map(|port| port.port.get().into()).collect();
-        Ok(Some(FindResponse { is_service: true, service_ports, ..FindResponse::default() }))
+        Ok(FindResponse { is_service: true, service_ports, ..found })
     }
 
     /// Returns a pod that can send packets.
-    fn sender(&self, name: &str) -> Result<Pod, Status> {
+    async fn sender(&self, name: &str) -> Result<Pod, Status> {
         let cluster = self.0.config.cluster();
-        let Some(pod) = find(&*self.objects()?, name).pod else {
+        let Some(pod) = self.look_up(name).await?.pod else {
             return Err(Status::not_found(format!("cluster {cluster} has no pod {name:?}")));
         };
         if pod.node.is_empty() || pod.problem == ENDED {

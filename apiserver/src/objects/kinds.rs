@@ -12,8 +12,9 @@ use landbridge_kvstore_schema::{NamespacedName, ObjectName};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use self::Found::{Always, InManifests, InNewerApi, WithCrd};
+use self::Found::{Always, ForGateways, InManifests, InNewerApi, WithCrd};
 use self::Scope::{Cluster, Namespaced};
+use super::gateway::{CertificateSource, types};
 use super::{
     CidrGroup, EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId, ObjectMap, Pod,
     PolicyName, Prefilter, Service, ServiceCidr, ServiceExport, ServicePolicy, Warnings,
@@ -191,6 +192,42 @@ kinds! {
         GlobalServicePolicy: "landbridge.io/v1alpha1", "GlobalServicePolicy", "globalservicepolicies", Namespaced, WithCrd,
             untyped ServicePolicy::from_kubernetes;
     }
+    gateway_classes: ObjectName => GatewayClass(types::GatewayClass) {
+        GatewayClass: "gateway.networking.k8s.io/v1", "GatewayClass", "gatewayclasses", Cluster, ForGateways, untyped types::class;
+    }
+    gateways: NamespacedName => Gateway(types::Gateway) {
+        Gateway: "gateway.networking.k8s.io/v1", "Gateway", "gateways", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    listener_sets: NamespacedName => ListenerSet(types::ListenerSet) {
+        ListenerSet: "gateway.networking.k8s.io/v1", "ListenerSet", "listenersets", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    http_routes: NamespacedName => HttpRoute(types::Route) {
+        HttpRoute: "gateway.networking.k8s.io/v1", "HTTPRoute", "httproutes", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    grpc_routes: NamespacedName => GrpcRoute(types::Route) {
+        GrpcRoute: "gateway.networking.k8s.io/v1", "GRPCRoute", "grpcroutes", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    tls_routes: NamespacedName => TlsRoute(types::Route) {
+        TlsRoute: "gateway.networking.k8s.io/v1", "TLSRoute", "tlsroutes", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    tcp_routes: NamespacedName => TcpRoute(types::Route) {
+        TcpRoute: "gateway.networking.k8s.io/v1", "TCPRoute", "tcproutes", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    udp_routes: NamespacedName => UdpRoute(types::Route) {
+        UdpRoute: "gateway.networking.k8s.io/v1", "UDPRoute", "udproutes", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    reference_grants: NamespacedName => ReferenceGrant(types::ReferenceGrant) {
+        ReferenceGrant: "gateway.networking.k8s.io/v1", "ReferenceGrant", "referencegrants", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    backend_tls_policies: NamespacedName => BackendTlsPolicy(types::BackendTlsPolicy) {
+        BackendTlsPolicy: "gateway.networking.k8s.io/v1", "BackendTLSPolicy", "backendtlspolicies", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    secrets: NamespacedName => Secret(CertificateSource) {
+        Secret: "v1", "Secret", "secrets", Namespaced, ForGateways, untyped CertificateSource::from_secret;
+    }
+    config_maps: NamespacedName => ConfigMap(CertificateSource) {
+        ConfigMap: "v1", "ConfigMap", "configmaps", Namespaced, ForGateways, untyped CertificateSource::from_config_map;
+    }
 }
 
 struct Row {
@@ -212,6 +249,8 @@ enum Found {
     Always,
     /// In manifests, and in a Kubernetes API that has the CRD.
     WithCrd,
+    /// Likewise, but the Kubernetes API is asked only if the Gateway API is enabled.
+    ForGateways,
     /// Only in manifests.
     InManifests,
     /// Only in the API of newer versions of Kubernetes.
@@ -225,8 +264,12 @@ impl Kind {
     }
 
     /// Returns the kinds that are read from the Kubernetes API.
-    pub fn watched() -> impl Iterator<Item = Self> {
-        Self::ALL.iter().copied().filter(|kind| !matches!(kind.row().found, InManifests))
+    pub fn watched(has_gateway_api: bool) -> impl Iterator<Item = Self> {
+        Self::ALL.iter().copied().filter(move |kind| match kind.row().found {
+            InManifests => false,
+            ForGateways => has_gateway_api,
+            Always | WithCrd | InNewerApi => true,
+        })
     }
 
     /// Returns the `kind` field of its objects.
@@ -251,7 +294,7 @@ impl Kind {
 
     /// Whether a Kubernetes API may lack this kind.
     pub const fn is_optional(self) -> bool {
-        matches!(self.row().found, WithCrd | InNewerApi)
+        matches!(self.row().found, WithCrd | ForGateways | InNewerApi)
     }
 
     pub const fn is_in_manifests(self) -> bool {
@@ -329,7 +372,7 @@ mod tests {
         let rules: Vec<Value> =
             rules.map(|rule| serde_saphyr::from_str(&format!("{{apiGroups:{rule}")).unwrap()).collect();
         let has = |list: &Value, word: &str| list.as_array().unwrap().contains(&word.into());
-        for ApiResource { group, plural, .. } in Kind::watched().map(Kind::resource) {
+        for ApiResource { group, plural, .. } in Kind::watched(true).map(Kind::resource) {
             let allows = |rule: &Value| {
                 has(&rule["apiGroups"], &group)
                     && has(&rule["resources"], &plural)

@@ -9,6 +9,8 @@ use std::fmt;
 
 use landbridge_kvstore_schema::{ObjectName, Policy};
 
+pub(crate) use self::label_selector::selects;
+pub(super) use self::label_selector::selects_labels;
 pub use self::part::Effect;
 pub(super) use self::part::parse;
 use super::Kind;

@@ -18,6 +18,7 @@ use landbridge_kvstore_schema::{
 
 use super::service_policy::FailoverSettings;
 pub use load_balancer::{AddressCondition, LoadBalancer};
+pub(super) use load_balancing::is_http;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent fields of the object")]

@@ -6,9 +6,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    Area, ClientKey, DirectPeer, Keyspace, NamespacedName, Policy, RetiredKeys, SharedFacts, WantedLabels,
-    cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix,
-    service_address_prefix, synced_prefix,
+    Area, ClientKey, DirectPeer, Keyspace, NamespacedName, NodeGateways, Policy, RetiredKeys, SharedFacts,
+    WantedLabels, cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix, node_port_prefix,
+    pod_cidr_prefix, service_address_prefix, synced_prefix,
 };
 
 use super::policies::policy_of_record;
@@ -35,11 +35,12 @@ impl ProtectedRecords {
             let (namespace, name) = path.split_once('/')?;
             policy_of_record(&NamespacedName::new(namespace, name).ok()?)
         };
-        // The admin API and the copies of peers' records are not computed from objects.
+        // What agents and the admin API write, and the copies of peers' records, are not computed from objects.
         self.everything
             || is_local_traffic_key(key)
             || WantedLabels::copies().contains(key.as_bytes())
             || DirectPeer::prefix().contains(key.as_bytes())
+            || NodeGateways::prefix().contains(key.as_bytes())
             || key == RetiredKeys::key().to_string()
             || ClientKey::revoked().contains(key.as_bytes())
             || (!self.policies.is_empty() && policy().is_some_and(|policy| self.policies.contains(&policy)))

@@ -41,6 +41,7 @@ use super::services::ServiceBackends;
 use crate::identities::{IdentityAllocator, identity_labels, labels_with};
 use crate::objects::addresses::service_cidrs;
 use crate::objects::control_plane::Allocations;
+use crate::objects::gateway::Plan;
 use crate::objects::label_keys::NAMESPACE_LABEL;
 use crate::objects::{ClusterIps, EndpointSlice, Objects, Pod, PolicyName};
 
@@ -63,6 +64,8 @@ enum Subject {
     Pod(NamespacedName),
     Service(NamespacedName),
     Prefilter(ObjectName),
+    /// A record of the plan for Gateways, by its key.
+    Routing(String),
 }
 
 /// All records of the cluster except the heartbeat, with the state that is needed to update them.
@@ -89,6 +92,7 @@ pub struct Publication {
     peer_stores: BTreeMap<IpAddr, ClusterName>,
     /// The keys of the endpoint slices that are published for each service.
     slice_keys: BTreeMap<NamespacedName, Vec<String>>,
+    gateways: Arc<Plan>,
     stored: StoredRecords,
     /// Whether all records must be compared with the store.
     compares_all: bool,
@@ -120,6 +124,7 @@ impl Publication {
             cilium: CiliumPeers::default(),
             peer_stores: BTreeMap::new(),
             slice_keys: BTreeMap::new(),
+            gateways: Arc::default(),
             stored: StoredRecords::new(hashes),
             compares_all: true,
             affected: BTreeSet::new(),
@@ -179,6 +184,16 @@ impl Publication {
             self.compares_all |= cilium.exist != self.cilium.exist;
             self.affected.extend(self.objects.services.keys().cloned().map(Subject::Service));
             self.cilium = cilium;
+        }
+    }
+
+    pub fn set_gateways(&mut self, plan: &Arc<Plan>) {
+        let before = std::mem::replace(&mut self.gateways, Arc::clone(plan));
+        if !Arc::ptr_eq(&before, plan) {
+            let changed = plan.records.iter().filter(|(key, value)| before.records.get(*key) != Some(value));
+            self.affected.extend(changed.map(|(key, _)| Subject::Routing(key.clone())));
+            self.earlier_keys
+                .extend(before.records.keys().filter(|key| !plan.records.contains_key(*key)).cloned());
         }
     }
 
@@ -340,6 +355,7 @@ impl Publication {
                 let shared = name.exported_name().map(RecordName::ServiceExport).into_iter().chain([shared]);
                 shared.map(|name| key(&name)).chain([LocalService::key(name).to_string()]).collect()
             }
+            Subject::Routing(key) => vec![key.clone()],
             Subject::Prefilter(name) => vec![PrefilterRecord::key(name).to_string()],
             // `set_objects` knows the earlier allocations and wanted labels.
             Subject::Allocations | Subject::WantedLabels | Subject::Node(_) | Subject::Service(_) => {
@@ -420,7 +436,14 @@ impl Publication {
         let policies = policies.into_iter().map(|(name, _)| name).chain(unreadable).map(Subject::Policy);
         let first = [Subject::Allocations].into_iter().chain(policies).chain(identities);
         let prefilters = prefilters.into_iter().map(|(name, _)| Subject::Prefilter(name));
-        first.chain([Subject::WantedLabels]).chain(nodes).chain(pods).chain(services).chain(prefilters)
+        let routing: Vec<_> = self.gateways.records.keys().cloned().map(Subject::Routing).collect();
+        first
+            .chain([Subject::WantedLabels])
+            .chain(nodes)
+            .chain(pods)
+            .chain(services)
+            .chain(prefilters)
+            .chain(routing)
     }
 
     /// Returns a record for an unreadable policy, unless the store has an earlier version.
@@ -498,6 +521,9 @@ impl Publication {
             }
             Subject::WantedLabels => self.wanted_labels_record(&mut records),
             Subject::Service(name) => self.service_records(name, &mut records),
+            Subject::Routing(key) => records
+                .records
+                .extend(self.gateways.records.get(key).map(|value| (key.clone(), value.to_vec()))),
             Subject::Prefilter(name) => self.prefilter_record(name, &mut records),
             Subject::Policy(name) => {
                 if let Some(policy) = self.objects.policies.get(name) {

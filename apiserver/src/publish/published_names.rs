@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 
 use landbridge_kvstore_client::KeyValue;
 use landbridge_kvstore_schema::{
-    ClusterName, KeyPrefix, Keyspace, Kind, LocalPod, LocalService, NamespacedName, ObjectName, Policy,
+    ClusterName, Gateway, KeyPrefix, Keyspace, Kind, LocalPod, LocalService, NamespacedName, ObjectName,
+    Policy,
 };
 
 use super::policies::policy_records;
 use crate::objects::Objects;
+use crate::objects::gateway::SERVICE_PREFIX;
 use crate::source::brake::Removal;
 
 /// Names of the objects of an earlier publisher.
@@ -53,9 +55,11 @@ impl PublishedNames {
         let policies: BTreeSet<_> = policies.map(|(name, _)| name).collect();
         [
             Removal { are_nodes: true, ..count(&self.nodes, |name| nodes.contains(name.as_str())) },
-            count(&self.pods, |name| objects.pods.contains_key(name)),
+            count(&self.pods, |name| Gateway::is_pod(name) || objects.pods.contains_key(name)),
             count(&self.services, |name| {
-                name.exported_name().is_some() || objects.services.contains_key(name)
+                name.exported_name().is_some()
+                    || name.name.as_str().starts_with(SERVICE_PREFIX)
+                    || objects.services.contains_key(name)
             }),
             count(&self.policies, |name| policies.contains(name)),
         ]

@@ -1,13 +1,10 @@
 //! Replaces the [references](PeerReference) of policies by services and addresses.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use landbridge_kvstore_schema::{
-    IpPrefix, LabelOperator, PeerReference, Policy, PolicyPeer, PolicyRule, Selector, ServiceName,
-};
+use landbridge_kvstore_schema::{IpPrefix, PeerReference, Policy, PolicyPeer, PolicyRule, ServiceName};
 
-use crate::objects::{CidrGroup, Objects};
+use crate::objects::{CidrGroup, Objects, selects};
 
 pub(super) fn references(policy: &Policy) -> impl Iterator<Item = &PeerReference> {
     policy.ingress.iter().chain(&policy.egress).flatten().flat_map(|rule| &rule.references)
@@ -78,18 +75,4 @@ fn add_group(rule: &mut PolicyRule, group: &CidrGroup, except: &[IpPrefix]) {
     let unknown = (rule.deny && group.is_damaged)
         .then_some(PolicyPeer::Entity(landbridge_kvstore_schema::Entity::World));
     rule.peers.get_or_insert_default().extend(peers.chain(unknown));
-}
-
-/// These objects have no identities, so the source of a key does not matter.
-fn selects(selector: &Selector, labels: &BTreeMap<String, String>) -> bool {
-    selector.expressions.iter().all(|expression| {
-        let label = labels.get(&expression.key.key);
-        let is_listed = label.is_some_and(|value| expression.values.contains(value));
-        match expression.operator {
-            LabelOperator::In => is_listed,
-            LabelOperator::NotIn => !is_listed,
-            LabelOperator::Exists => label.is_some(),
-            LabelOperator::DoesNotExist => label.is_none(),
-        }
-    })
 }

@@ -1,19 +1,20 @@
 //! Publishes from one complete read of the store until a request to the store fails.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::convert::Infallible;
 use std::hash::RandomState;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::try_join_all;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
-use landbridge_kvstore_client::{ClientError, Creation, FeedEvent, KeyValue, KvClient, LeaseKeeper};
+use landbridge_kvstore_client::{ClientError, Creation, FeedEvent, KeyValue, KvClient, LeaseKeeper, Write};
 use landbridge_kvstore_schema::{
-    Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey, NamespacedName, NodeKeys,
-    NumericIdentity, ObjectName, RecordName, WantedLabels, load_balancer_ips_prefix, node_port_prefix,
-    pod_cidr_prefix, rfc3339, service_address_prefix,
+    Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey, LandbridgeRecord as _,
+    NamespacedName, NodeGateways, NodeKeys, NumericIdentity, ObjectName, RecordName, WantedLabels,
+    load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix, rfc3339, service_address_prefix,
 };
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
@@ -22,6 +23,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::cilium_peers::CiliumWatch;
+use super::gateways::Gateways;
 use super::imports::ImportedServices;
 use super::keys::publisher_keys;
 use super::publication::Publication;
@@ -32,7 +34,7 @@ use super::state::PublisherState;
 use crate::objects::control_plane::{Allocations, complete};
 use crate::objects::{LatestObjects, Objects};
 use crate::source::brake::{Brake, HOLD_TIME};
-use crate::store::PeerExports;
+use crate::store::{PeerExports, RecordFeed};
 
 /// Key that each publisher writes when it has compared all records with the objects.
 pub(crate) fn published_key() -> String {
@@ -62,6 +64,7 @@ pub(super) struct Session<'a> {
     state: &'a watch::Sender<PublisherState>,
     publication: Publication,
     imports: ImportedServices,
+    gateways: Gateways,
     allocations: Allocations,
     /// Why some pods have no identity.
     exhausted: Option<String>,
@@ -77,7 +80,7 @@ impl<'a> Session<'a> {
         state: &'a watch::Sender<PublisherState>,
     ) -> Self {
         let publication = Publication::new(facts.clone(), RandomState::new());
-        let (imports, allocations) = Default::default();
+        let (imports, gateways, allocations) = Default::default();
         Self {
             client,
             objects,
@@ -86,6 +89,7 @@ impl<'a> Session<'a> {
             state,
             publication,
             imports,
+            gateways,
             allocations,
             exhausted: None,
             revision: 0,
@@ -117,7 +121,13 @@ impl<'a> Session<'a> {
             self.write_heartbeat(&lease).await.map(|()| lease)
         };
         let problems = async { self.client.get(&problems_key()).await };
-        let (mut mesh, mut cilium, heartbeat, problems) = tokio::join!(
+        let of_gateways = NodeGateways::prefix();
+        let (mut node_gateways, mut mesh, mut cilium, heartbeat, problems) = tokio::join!(
+            RecordFeed::open(self.client, &of_gateways, |found| NodeGateways::decode(
+                &found.key,
+                &found.value
+            )
+            .ok()),
             PeerExports::open(self.client),
             CiliumWatch::open(self.client),
             first_heartbeat,
@@ -130,31 +140,26 @@ impl<'a> Session<'a> {
         let mut shared_problems = problems?.map(|found| found.value.to_vec()).unwrap_or_default();
         let mut earlier = Some((published, Brake::default()));
         drop(found);
-        let mut resyncs = interval(self.timing.resync_interval);
-        resyncs.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        resyncs.reset();
-        let mut heartbeats = interval(self.timing.heartbeat_interval);
-        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        heartbeats.reset();
+        let [mut resyncs, mut heartbeats] = [self.timing.resync_interval, self.timing.heartbeat_interval]
+            .map(|period| {
+                let mut ticks = interval(period);
+                ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+                ticks.reset();
+                ticks
+            });
         loop {
             self.wait_for_plausible_objects(&mut earlier, prune, &heartbeat).await?;
             let started = Instant::now();
             self.publication.set_cilium_peers(cilium.read(self.client, &mesh).await);
             self.publication.set_peers(mesh.peers());
-            self.reconcile(&mut mesh, SystemTime::now()).await?;
+            self.reconcile(&mut mesh, node_gateways.records(), SystemTime::now()).await?;
             if !is_announced && self.state.borrow().synced {
                 self.client.put(&published_key(), rfc3339(SystemTime::now()), None).await?;
                 is_announced = true;
             }
-            let problems = self
-                .state
-                .borrow()
-                .problems
-                .iter()
-                .take(MAX_SHARED_PROBLEMS)
-                .cloned()
-                .collect::<Vec<_>>()
-                .join("\n");
+            let problems: Vec<_> =
+                self.state.borrow().problems.iter().take(MAX_SHARED_PROBLEMS).cloned().collect();
+            let problems = problems.join("\n");
             if problems.as_bytes() != shared_problems {
                 shared_problems = problems.into_bytes();
                 self.client.put(&problems_key(), shared_problems.clone(), None).await?;
@@ -179,6 +184,7 @@ impl<'a> Session<'a> {
                         break;
                     }
                     () = mesh.changed() => has_mesh_changed = true,
+                    () = node_gateways.changed() => has_mesh_changed = true,
                     () = cilium.changed() => has_mesh_changed = true,
                     () = sleep_until(next_mesh), if has_mesh_changed => {
                         (has_mesh_changed, next_mesh) = (false, tokio::time::Instant::now() + PASS_INTERVAL);
@@ -312,12 +318,18 @@ impl<'a> Session<'a> {
         Some((number, identity.ok()?.labels().clone()))
     }
 
-    async fn reconcile(&mut self, mesh: &mut PeerExports, now: SystemTime) -> Result<(), ClientError> {
+    async fn reconcile(
+        &mut self,
+        mesh: &mut PeerExports,
+        reports: &BTreeMap<String, NodeGateways>,
+        now: SystemTime,
+    ) -> Result<(), ClientError> {
         let Some(declared) = self.objects.borrow_and_update().clone() else {
             return Ok(()); // the source could not read them yet
         };
-        let declared = self.imports.add_to(&declared, self.facts, mesh.exports());
-        let (objects, allocations, mut problems) = if declared.has_control_plane {
+        let mut declared = self.imports.add_to(&declared, self.facts, mesh.exports());
+        compute(|| self.gateways.add_services(&mut declared, self.facts));
+        let (mut objects, allocations, mut problems) = if declared.has_control_plane {
             (declared, Allocations::default(), Vec::new())
         } else {
             let declared = Objects { has_all_imports: mesh.is_complete(), ..declared };
@@ -329,6 +341,20 @@ impl<'a> Session<'a> {
                 "a manifest is unreadable; nothing is deleted from the mesh until it is fixed".to_owned(),
             );
         }
+        let gateways = Arc::new(self.gateways.add_pods(&mut objects, reports));
+        let has_node = |key: &&String| {
+            key.rsplit('/')
+                .next()
+                .and_then(|name| name.parse::<ObjectName>().ok())
+                .is_some_and(|name| objects.nodes.contains_key(&name))
+        };
+        let orphans = reports.keys().filter(|key| objects.is_complete && !has_node(key));
+        let orphans: Vec<_> = orphans.map(|key| Write::Delete { key: key.clone() }).collect();
+        if !orphans.is_empty() {
+            self.client.apply(orphans).await?;
+        }
+        problems.extend(gateways.problems());
+        self.publication.set_gateways(&gateways.plan);
         self.allocations = allocations.clone();
         self.publication.set_objects(objects, allocations);
         self.allocate().await?;
@@ -344,7 +370,7 @@ impl<'a> Session<'a> {
         problems.extend(self.publication.problems().cloned());
         let revision = self.revision;
         self.state.send_if_modified(|state| {
-            let new = PublisherState { publishing: true, synced: true, revision, problems };
+            let new = PublisherState { publishing: true, synced: true, revision, problems, gateways };
             let is_new = *state != new;
             let earlier: HashSet<_> = state.problems.iter().collect();
             for problem in new.problems.iter().filter(|problem| !earlier.contains(problem)) {

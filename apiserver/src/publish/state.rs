@@ -1,5 +1,9 @@
 //! State of the publisher, for `status` and metrics.
 
+use std::sync::Arc;
+
+use super::GatewayObjects;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublisherState {
     /// Whether this replica holds the publisher lock. If not, the other fields are from the time when it did.
@@ -10,4 +14,5 @@ pub struct PublisherState {
     pub revision: i64,
     /// One sentence each.
     pub problems: Vec<String>,
+    pub gateways: Arc<GatewayObjects>,
 }

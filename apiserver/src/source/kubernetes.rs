@@ -49,11 +49,16 @@ impl Source {
     /// Watches the objects of a Kubernetes cluster until `stop` is cancelled.
     ///
     /// It returns at once. An unavailable API is not an error but a problem.
-    pub fn watch_kubernetes(client: Client, ipam: Ipam, stop: CancellationToken) -> Self {
+    pub fn watch_kubernetes(
+        client: Client,
+        ipam: Ipam,
+        has_gateway_api: bool,
+        stop: CancellationToken,
+    ) -> Self {
         let (objects, objects_receiver) = watch::channel(None);
         let (problems, problems_receiver) = watch::channel(Problems::default());
         let watcher = KubernetesWatcher {
-            observed: ObservedObjects::new(),
+            observed: ObservedObjects::new(has_gateway_api),
             ipam,
             of_crds: Vec::new(),
             objects,
@@ -81,7 +86,7 @@ struct KubernetesWatcher {
 
 impl KubernetesWatcher {
     async fn run(mut self, client: Client, mut prune: watch::Receiver<u64>) {
-        let mut events = kinds::watch_all(&client);
+        let mut events = kinds::watch_all(&client, self.observed.kinds());
         let mut crds = Box::pin(crds::watch_crds(client));
         let mut expiry = interval(EXPIRY_INTERVAL);
         expiry.set_missed_tick_behavior(MissedTickBehavior::Delay);

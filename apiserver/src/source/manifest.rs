@@ -11,7 +11,7 @@ use tracing::debug;
 use super::document::Document;
 use super::locate::locate;
 use super::problem::Position;
-use crate::objects::{FieldError, FieldPath, Kind, Object, ObjectId, Reader, Warnings};
+use crate::objects::{FieldError, FieldPath, Kind, Object, ObjectId, Reader, Warnings, gateway};
 
 /// The content of a document.
 #[derive(Debug)]
@@ -164,7 +164,10 @@ impl DeclaredObject<'_> {
             (Kind::CiliumCidrGroup, "cilium.io/v2alpha1"),
             (Kind::ServiceExport, "multicluster.x-k8s.io/v1alpha1"),
         ];
-        if version != api_version && !earlier.contains(&(known, api_version.as_str())) {
+        if version != api_version
+            && group(version) != gateway::GROUP
+            && !earlier.contains(&(known, api_version.as_str()))
+        {
             let message = format!("unsupported version {api_version} of {kind}, use {version}");
             return Err(ManifestError { position: None, message });
         }

@@ -12,15 +12,15 @@
 //! - The user is the common name of a client certificate. The store accepts certificates of this cluster's
 //!   CA only, and none with a revoked key (`revocation`).
 //! - Only `admin-<cluster>` can read or write `landbridge/config/` and `landbridge/lock/`. Of all other
-//!   users, only agents can write, and only the report and the public keys of their own node.
+//!   users, only agents can write, and only the report, the public keys and the addresses of Gateways of their own node.
 //! - After its data was lost, the store admits users step by step ([`Admission`]).
 //! - This module is pure.
 
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
-    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, KeyPrefix, NodeKeys, NodeReport, ObjectName,
-    cluster_config_key, heartbeat_prefix, synced_prefix,
+    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, KeyPrefix, NodeGateways, NodeKeys, NodeReport,
+    ObjectName, cluster_config_key, heartbeat_prefix, synced_prefix,
 };
 use landbridge_kvstore_server::{AccessRules, Grant};
 use landbridge_kvstore_store::KeyRange;
@@ -82,7 +82,9 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
             (
                 false,
                 read.collect(),
-                [NodeReport::key(node), NodeKeys::key(node)].map(|key| single(&key.to_string())).into(),
+                [NodeReport::key(node), NodeKeys::key(node), NodeGateways::key(node)]
+                    .map(|key| single(&key.to_string()))
+                    .into(),
             )
         }
         User::Remote(_) => {

@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use landbridge_api::trace::destination::Kind;
-use landbridge_api::trace::{DepartRequest, Destination, FindRequest, FindResponse};
+use landbridge_api::trace::{DepartRequest, Destination, FindRequest, FindResponse, NextHop};
 use landbridge_output::{Format, print_line};
 use serde_json::Value;
 use tokio::net::lookup_host;
@@ -169,16 +169,25 @@ impl Why {
         let destination = Some(destination);
         let http = self.http.clone().unwrap_or_default();
         let request = DepartRequest { destination, protocol: protocol.number(), port, http, ..request };
-        let member = clusters.member(&client).context("the cluster of the client is open")?;
-        match member.cluster.trace().depart(request).await {
-            Ok(response) => answer.add_departure(response.into_inner(), &client),
-            Err(status) => match status.code() {
-                Code::NotFound | Code::FailedPrecondition => {
-                    answer.steps.push(NodeStep::failed(&client, "source", status.message(), SOURCE_ADVICE));
-                }
-                Code::Unavailable => answer.unknown.push(format!("{:#}", member.cluster.error(&status))),
-                _ => return Err(member.cluster.error(&status)),
-            },
+        let (node, next_hops) = depart(clusters, &client, request.clone(), &mut answer).await?;
+        if next_hops.iter().any(|hop| hop.gateway.is_empty()) {
+            // The routes decide, and not the backends of the service.
+            (answer.steps, answer.ways) = Default::default();
+        }
+        for NextHop { step, gateway, service, port } in next_hops {
+            let mut hop =
+                Answer::new(if gateway.is_empty() { &self.from } else { &gateway }, &service, protocol);
+            hop.steps.extend(step.map(|step| NodeStep { node: format!("{client}/{node}"), step }));
+            if !service.is_empty() {
+                let pod = if gateway.is_empty() { request.pod.clone() } else { gateway };
+                let destination =
+                    Some(Destination { kind: Some(Kind::Service(service)), ..Destination::default() });
+                let request = DepartRequest { node: node.clone(), pod, destination, port, ..request.clone() };
+                depart(clusters, &client, request, &mut hop).await?;
+            }
+            hop.follow_arrivals(clusters).await;
+            answer.unknown.append(&mut hop.unknown);
+            answer.next_hops.push(hop);
         }
         answer.follow_arrivals(clusters).await;
         answer.add_policy_problems(clusters).await;
@@ -317,6 +326,31 @@ impl Why {
 /// The type of an ICMP echo request.
 const ECHO_REQUEST: u32 = 8;
 const SOURCE_ADVICE: &str = "check the name of the client, and that it runs";
+
+/// Adds what the node of the client does to `answer`. Returns that node, and where routes send the traffic.
+async fn depart(
+    clusters: &Clusters<'_>,
+    client: &str,
+    request: DepartRequest,
+    answer: &mut Answer,
+) -> anyhow::Result<(String, Vec<NextHop>)> {
+    let member = clusters.member(client).context("the cluster of the client is open")?;
+    match member.cluster.trace().depart(request).await.map(tonic::Response::into_inner) {
+        Ok(mut response) => {
+            let routed = (response.node.clone(), std::mem::take(&mut response.next_hops));
+            answer.add_departure(response, client);
+            return Ok(routed);
+        }
+        Err(status) => match status.code() {
+            Code::NotFound | Code::FailedPrecondition => {
+                answer.steps.push(NodeStep::failed(client, "source", status.message(), SOURCE_ADVICE));
+            }
+            Code::Unavailable => answer.unknown.push(format!("{:#}", member.cluster.error(&status))),
+            _ => return Err(member.cluster.error(&status)),
+        },
+    }
+    Ok(Default::default())
+}
 
 async fn find(clusters: &Clusters<'_>, cluster: &str, name: &str) -> anyhow::Result<FindResponse> {
     let member = clusters.member(cluster).with_context(|| format!("cluster {cluster} does not respond"))?;

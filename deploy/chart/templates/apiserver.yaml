@@ -52,6 +52,16 @@ rules:
   {{- if or .Values.clustermesh.mcsapi.enabled .Values.clustermesh.enableEndpointSliceSynchronization }}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [create, patch, delete]}
   {{- end }}
+  {{- if .Values.gatewayAPI.enabled }}
+  # The Gateway API, with the certificates and the Services of Gateways
+  - {apiGroups: [gateway.networking.k8s.io], resources: [gatewayclasses, gateways, listenersets, referencegrants, backendtlspolicies], verbs: [list, watch]}
+  - {apiGroups: [gateway.networking.k8s.io], resources: [httproutes, grpcroutes, tlsroutes, tcproutes, udproutes], verbs: [list, watch]}
+  - {apiGroups: [gateway.networking.k8s.io], resources: [gatewayclasses/status, gateways/status, listenersets/status, backendtlspolicies/status], verbs: [patch]}
+  - {apiGroups: [gateway.networking.k8s.io], resources: [httproutes/status, grpcroutes/status, tlsroutes/status, tcproutes/status, udproutes/status], verbs: [patch]}
+  - {apiGroups: [gateway.networking.k8s.io], resources: [gatewayclasses], verbs: [create]}
+  - {apiGroups: [""], resources: [secrets, configmaps], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [services], verbs: [create, patch, delete]}
+  {{- end }}
   # The nodes of other replicas; ranges of nodes that have none, in an annotation
   - {apiGroups: [""], resources: [nodes], verbs: [get, patch]}
   # Their condition NetworkUnavailable
@@ -190,6 +200,7 @@ spec:
             - {name: LANDBRIDGE_APISERVER_PUBLIC_URL, value: {{ join "," .Values.clustermesh.apiserver.publicURLs | quote }}}
             {{- end }}
             - {name: LANDBRIDGE_APISERVER_DIRECT_PEERS, value: {{ not .Values.clustermesh.apiserver.kvstoremesh.enabled | quote }}}
+            - {name: LANDBRIDGE_APISERVER_GATEWAY_API, value: {{ .Values.gatewayAPI.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_MCS_API, value: {{ .Values.clustermesh.mcsapi.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_SYNC_ENDPOINT_SLICES, value: {{ .Values.clustermesh.enableEndpointSliceSynchronization | quote }}}
             {{- if .Values.etcd.enabled }}

@@ -20,6 +20,10 @@
 //! landbridge/local/services/<namespace>/<service>  LocalService    frontends and local backends of a service
 //! landbridge/local/policies/<namespace>/<policy>   Policy          allowed and denied traffic
 //! landbridge/local/prefilters/<name>               PrefilterRecord sources that nodes drop
+//! landbridge/local/routing/gateways/<ns>/<name>    Gateway         listeners
+//! landbridge/local/routing/routes/<kind>/…         Route           parents, rules and backends
+//! landbridge/local/routing/certificates/<kind>/…   Certificates    a Secret or a ConfigMap that Gateways use
+//! landbridge/local/node-gateways/<node>            NodeGateways    addresses of Gateways, from the node's agent
 //! landbridge/local/service-cidrs                   ServiceCidrs    CIDRs of the cluster IPs
 //! landbridge/local/direct-peers/clusters/<peer>    DirectPeer      how agents read its store, if they do
 //! landbridge/local/direct-peers/own-addresses      Addresses       what no peer may use
@@ -71,13 +75,16 @@ pub use health::{
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
-    Addresses, Affinity, BalanceAlgorithm, ClientKey, DirectPeer, DnsPattern, DnsRule, Entity,
-    ExternalAccess, Failover, ForwardingMode, HeaderMatch, HostPort, HttpRule, IcmpType, InvalidDnsPattern,
-    KafkaApi, KafkaRole, KafkaRule, LabelExpression, LabelKey, LabelOperator, Layer7Rules, LoadBalancing,
-    LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MIGRATED_LABEL, Mismatch,
-    NodePortRange, PassiveHealth, PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName,
-    PrefilterRecord, RateLimits, RequestAlgorithm, RequestBalancing, Selector, ServiceCidrs, ServiceName,
-    TopologyHints, TrafficPolicy, count_backends, stopped_fault_key,
+    Addresses, Affinity, BackendPort, BackendTls, BalanceAlgorithm, Certificates, ClientKey, Cors,
+    DirectPeer, DnsPattern, DnsRule, Entity, ExternalAccess, Failover, Filters, ForwardingMode, Gateway,
+    Header, HeaderChanges, HeaderMatch, HostPort, HttpRule, IcmpType, InvalidDnsPattern, KafkaApi, KafkaRole,
+    KafkaRule, LabelExpression, LabelKey, LabelOperator, Layer7Rules, Listener, ListenerProtocol,
+    LoadBalancing, LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MIGRATED_LABEL,
+    MatchKind, Mirror, Mismatch, NodeGateways, NodePortRange, PassiveHealth, PathChange, PathMatch,
+    PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, PrefilterRecord, RateLimits,
+    Redirect, RequestAlgorithm, RequestBalancing, Rewrite, Route, RouteBackend, RouteMatch, RouteParent,
+    RouteRule, RoutingKey, Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, ValueMatch,
+    count_backends, stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key, signed_certificate_key,

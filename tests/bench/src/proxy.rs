@@ -1,5 +1,7 @@
 //! Compares the proxy with Envoy and HAProxy, which forward the same requests through the same datapath.
 
+mod gateway;
+
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -26,7 +28,7 @@ const SERVICE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 200, 1));
 const LOADS: [&str; 2] = ["--h1 -c 32", "-c 4 -m 16"];
 const MANY: &str = "--h1 -c 1000";
 
-/// Compare the proxy for HTTP and Kafka with Envoy and HAProxy
+/// Compare the proxy for HTTP, Gateways and Kafka with Envoy and HAProxy
 ///
 /// It needs haproxy, nginx and h2load, such as Debian's haproxy, nginx-light and nghttp2-client. All are pods of one node, and each
 /// proxy has one worker thread.
@@ -70,7 +72,7 @@ impl Args {
         mesh.a.apply("rules.yaml", &policy("web", "ingress", &to_ports))?;
         let metadata = json!({"name": "nginx", "namespace": "shop", "annotations": {"service.cilium.io/lb-l7": "enabled"}});
         let spec = json!({"clusterIP": SERVICE, "selector": {"app": "web"}, "internalTrafficPolicy": "Local",
-            "ports": OPEN.map(|port| json!({"name": format!("p{port}"), "port": port}))});
+            "ports": OPEN.map(|port| json!({"name": format!("p{port}"), "port": port, "appProtocol": if port == OPEN[0] { "http" } else { "h2c" }}))});
         mesh.a.apply(
             "nginx.yaml",
             &json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}).to_string(),
@@ -130,7 +132,7 @@ impl Args {
                 goal.filter(|_| !self.quick).map_or(Goal::None, Goal::RatioAtMost),
             )
         };
-        let rows = vec![
+        let mut rows = vec![
             row("CPU per request, HTTP/1.1, Envoy", "µs", http1[0], http1[1], Some(0.5)),
             row("CPU per request, HTTP/2, Envoy", "µs", http2[0], http2[1], Some(0.5)),
             row("CPU per request, HTTP/1.1, HAProxy", "µs", http1[0], http1[2], Some(1.5)),
@@ -141,6 +143,8 @@ impl Args {
             row("peak memory, 1,000 connections, Envoy", "MiB", busy[0], busy[1], Some(0.75)),
             row("CPU per MB of Kafka, HAProxy in TCP mode", "µs", kafka[0], kafka[1], Some(1.5)),
         ];
+        let routed = gateway::measure(&mesh, &proxy, folder, (requests, if self.quick { 50 } else { 5000 }))?;
+        rows.extend(routed.map(|(name, unit, [ours, peer], goal)| row(name, unit, ours, peer, Some(goal))));
         let report = Report {
             bench: "proxy",
             peer: "peer".to_owned(),

@@ -197,7 +197,8 @@ pub fn start_kafka(pod: &RunningPod, relay: IpAddr, folder: &Path) -> anyhow::Re
     Ok(broker)
 }
 
-/// Starts Envoy with one thread, set up as Cilium does it. Each listener has a port and the entries of `rules.http`.
+/// Starts Envoy with one thread, set up as Cilium does it. Each listener has a port and the entries of `rules.http`, or those
+/// with a `prefix` of the path.
 ///
 /// Allowed requests go to `server`, with the version of their client.
 ///
@@ -212,7 +213,7 @@ pub fn start_envoy(
     const API: &str = "type.googleapis.com/envoy.extensions";
     let address = |address: SocketAddr| json!({"socket_address": {"address": address.ip(), "port_value": address.port()}});
     let listeners = listeners.iter().map(|(port, rules)| {
-        let allowed = rules.iter().map(|rule| json!({"match": {"prefix": "/", "headers": envoy_matchers(rule)}, "route": {"cluster": "server"}}));
+        let allowed = rules.iter().map(|rule| json!({"match": {"prefix": rule["prefix"].as_str().unwrap_or("/"), "headers": envoy_matchers(rule)}, "route": {"cluster": "server"}}));
         let routes: Vec<_> = allowed.chain([json!({"match": {"prefix": "/"}, "direct_response": {"status": 403}})]).collect();
         let manager = json!({
             "@type": format!("{API}.filters.network.http_connection_manager.v3.HttpConnectionManager"),

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | node n of cluster c | `172.30.c.n/24` | `fd30:c::n/64` |
 //! | router, in the network of cluster c | `172.30.c.254` | `fd30:c::fe` |
-//! | load balancers of cluster c | `172.30.c.200` to `172.30.c.209` | `fd30:c::c8` to `fd30:c::d1` |
+//! | load balancers of cluster c | `172.30.c.200` to `172.30.c.239` | `fd30:c::c8` to `fd30:c::ef` |
 //! | `PodCIDR` of that node, pod range r of the cluster | `10.r.n.0/24` | `fd10:r:n::/64` |
 //! | its router address, health address | first, second of the `PodCIDR` | the same |
 //! | pod p of that node | `10.r.n.(9+p)` | `fd10:r:n::(9+p)` |
@@ -16,7 +16,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 const ROUTER: u8 = 254;
 /// Host numbers of load balancers in each cluster's underlay.
 const FIRST_LOAD_BALANCER: u8 = 200;
-const LAST_LOAD_BALANCER: u8 = 209;
+const LAST_LOAD_BALANCER: u8 = 239;
 /// Pod 1 has host number 10. Lower numbers belong to the node, such as its router and health addresses.
 const FIRST_POD_MINUS_ONE: u8 = 9;
 

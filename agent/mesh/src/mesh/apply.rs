@@ -1,11 +1,12 @@
 //! Applies changes of keys in the store.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
     Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, IpOrPrefix, KeyError, Keyspace,
     Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, LocalService, NamespacedName, NumericIdentity,
-    RecordName, RetiredKeys, ServiceCidrs, cluster_of_config_key,
+    RecordName, RetiredKeys, RoutingKey, ServiceCidrs, cluster_of_config_key,
 };
 
 use super::hosts::KUBERNETES_API;
@@ -208,6 +209,10 @@ impl Mesh {
         }
         if let ["prefilters", name] = segments[..] {
             return self.apply_prefilter(name, key, value);
+        }
+        if let Some(name) = (segments.first() == Some(&"routing")).then(|| RoutingKey::parse(key)).flatten() {
+            self.route_needs.take();
+            return Ok(Arc::make_mut(&mut self.routing).apply(name, key, value)?);
         }
         let [folder @ ("pods" | "services" | "policies"), namespace, name] = segments[..] else {
             return Ok(());

@@ -14,6 +14,7 @@ mod departure;
 mod destination;
 pub(super) mod first_packet;
 mod missing_backends;
+mod next_hops;
 mod policies;
 mod requests;
 
@@ -26,6 +27,7 @@ use landbridge_kvstore_schema::{ClusterName, NamespacedName};
 use crate::{AddressName, NearestRule, NodeRef, PolicyName, Request};
 
 pub use first_packet::{Arrival, FirstPacket, LiveMaps};
+pub use next_hops::NextHop;
 pub use policies::{MissingPeer, MissingRule};
 
 /// A connection that somebody wants to open.
@@ -76,6 +78,8 @@ pub struct Departure {
     pub ways: Vec<Way>,
     /// Number of further backends.
     pub omitted: usize,
+    /// Where routes send the traffic: from a Gateway after `ways`, or from the sender in their place.
+    pub next_hops: Vec<NextHop>,
 }
 
 /// The way to one receiver.
@@ -108,6 +112,8 @@ pub enum StepKind {
     Destination,
     /// The selection of a backend.
     Service,
+    /// The selection of a service by a route.
+    Routing,
     /// The rules of the sender for DNS.
     Dns,
     /// The policies of the sender.
@@ -144,6 +150,7 @@ impl StepKind {
             Self::Source => "source",
             Self::Destination => "destination",
             Self::Service => "service",
+            Self::Routing => "routing",
             Self::Dns => "dns",
             Self::Egress => "egress",
             Self::Route => "route",

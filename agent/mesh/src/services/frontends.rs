@@ -130,7 +130,7 @@ fn combinations<'a>(
 }
 
 /// Returns a frontend for each IP protocol of the port.
-fn at(
+pub(super) fn at(
     address: Address,
     number: NonZeroU16,
     port: &LocalPort,

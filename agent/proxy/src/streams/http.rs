@@ -3,15 +3,18 @@
 //! ```text
 //! client ─► hyper ─► request (pure): normalise, decide ─┬─► upstream ─► server
 //!                                                       ├─► balanced ─► a backend for each try
+//!                                                       ├─► routed: filters (pure) ─► balanced
 //!                                                       └─► 400, 403
 //! ```
 //!
-//! - The server gets the version that the client speaks, and each request at most once. Only a balanced service has retries.
-//! - Bodies are streamed. The proxy adds no header.
+//! - The server gets each request at most once. Only routes and balanced services have retries.
+//! - Bodies are streamed. Only Gateways change the version of HTTP, and only they and routes add headers.
 
 mod balanced;
 mod client_stream;
+mod filters;
 mod request;
+mod routed;
 mod upstream;
 
 use std::io;
@@ -31,7 +34,6 @@ use hyper::service::service_fn;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::net::TcpStream;
 use tokio::time::{interval_at, sleep, timeout};
 
 use self::client_stream::ClientStream;
@@ -41,6 +43,7 @@ use super::balancer::{MAX_HEAD_BYTES, OpenRequest, SEND_BUFFER_BYTES, Try};
 use super::events::Pending;
 use super::quota::{Permit, Resource};
 use super::server_stream::ServerStream;
+use super::transport::Transport;
 use super::{Connection, Details, FIRST_REQUEST_TIMEOUT, Outcome};
 use crate::rules::{Access, Verdict};
 use crate::sockets::Intercepted;
@@ -100,7 +103,7 @@ pub(super) fn may_begin_request(first: &[u8]) -> bool {
 }
 
 /// `first` are the bytes that were read from the client.
-pub(super) async fn serve(connection: Connection, client: TcpStream, first: Bytes) -> io::Result<()> {
+pub(super) async fn serve(connection: Connection, client: Transport, first: Bytes) -> io::Result<()> {
     let is_http2 = first.starts_with(b"PRI ");
     let (client, has_two_lengths) = ClientStream::new(client, first, !is_http2);
     let permit = is_http2.then(|| connection.share.try_take(Resource::LargeWindows)).flatten();
@@ -146,7 +149,7 @@ impl Session {
     ///
     /// A drain closes no idle connection of HTTP/1, because a request may be on its way. Its next response does that.
     async fn run<F: Future<Output = hyper::Result<()>>>(
-        &self,
+        self: &Arc<Self>,
         served: F,
         has_goaway: bool,
         close: fn(Pin<&mut F>),
@@ -157,7 +160,9 @@ impl Session {
                 interval_at(tokio::time::Instant::now() + FIRST_REQUEST_TIMEOUT, FIRST_REQUEST_TIMEOUT);
             while !self.upstream.is_connected() {
                 ticks.tick().await;
-                if !self.has_requests.swap(false, Relaxed) && !self.upstream.is_connected() {
+                // Each open request holds the session.
+                let is_used = self.upstream.is_connected() || Arc::strong_count(self) > 1;
+                if !self.has_requests.swap(false, Relaxed) && !is_used {
                     return true;
                 }
             }
@@ -186,8 +191,8 @@ impl Session {
         self.has_requests.store(true, Relaxed);
         let (mut parts, body) = request.into_parts();
         let (kind, has_two_lengths) = (Kind::of(&parts), self.has_two_lengths.swap(false, Relaxed));
-        if let Some(caller) = &self.connection.caller {
-            return Box::pin(self.balance(caller, (parts, body), has_two_lengths)).await;
+        if self.connection.routes.is_some() {
+            return Box::pin(self.route((parts, body), kind, has_two_lengths)).await;
         }
         let (packet, access) = (self.connection.packet, self.connection.access());
         let (exchange, head, refusal) = self.begin(packet, &access, &mut parts, has_two_lengths);
@@ -269,7 +274,8 @@ impl Session {
             let is_allowed = |access: &Access| {
                 let of_backend = backend.map(|backend| session.connection.rules().for_backend(&backend));
                 let access = of_backend.as_ref().unwrap_or(access);
-                !access.is_enforced() || head.allows_tunnel(access, &headers)
+                let is_of_gateway = backend.is_none() && session.connection.routes.is_some();
+                is_of_gateway || !access.is_enforced() || head.allows_tunnel(access, &headers)
             };
             session.connection.tunnel(sides, is_allowed).await.ok()
         });

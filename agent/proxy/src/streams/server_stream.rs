@@ -8,20 +8,21 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+
+use crate::streams::transport::Transport;
 
 pub(super) struct ServerStream {
-    stream: TcpStream,
+    stream: Transport,
     /// The error of a write. The kernel reports a reset only once, and the end of a response must not look regular.
     error: Option<ErrorKind>,
 }
 
 impl ServerStream {
-    pub(super) const fn new(stream: TcpStream) -> Self {
+    pub(super) const fn new(stream: Transport) -> Self {
         Self { stream, error: None }
     }
 
-    pub(super) fn into_inner(self) -> TcpStream {
+    pub(super) fn into_inner(self) -> Transport {
         self.stream
     }
 }

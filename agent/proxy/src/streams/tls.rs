@@ -18,7 +18,7 @@ use crate::rules::{Access, Verdict};
 pub(super) const HANDSHAKE: u8 = 22;
 /// A record with the fatal alert `access_denied`.
 const ACCESS_DENIED: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
-const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_HELLO_BYTES: usize = 64 << 10;
 
 pub(super) async fn serve(
@@ -44,7 +44,7 @@ fn allowing<'a>(access: &'a Access, name: Option<&'a str>) -> Option<(&'a RuleLi
 }
 
 /// Reads until the `ClientHello` is complete. Returns its name in lower case; `None` if it has none, or is invalid.
-async fn read_name(client: &mut TcpStream, hello: &mut BytesMut) -> io::Result<Option<String>> {
+pub(super) async fn read_name(client: &mut TcpStream, hello: &mut BytesMut) -> io::Result<Option<String>> {
     let (mut acceptor, mut given) = (Acceptor::default(), 0);
     while given < MAX_HELLO_BYTES {
         if given == hello.len() && client.read_buf(hello).await? == 0 {

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use landbridge_agent_mesh::{
-    AddressName, Arrival, Departure, Destination, FirstPacket, NearestRule, NodeRef, Question, Sender, Step,
-    Way,
+    AddressName, Arrival, Departure, Destination, FirstPacket, NearestRule, NextHop, NodeRef, Question,
+    Sender, Step, Way,
 };
 use landbridge_api::trace::destination::Kind;
 use landbridge_api::trace::{self as api, Carrier, DepartRequest, DepartResponse, Packet};
@@ -90,7 +90,15 @@ pub(super) fn departure(departure: &Departure, node: &ObjectName) -> DepartRespo
         ways: departure.ways.iter().map(way).collect(),
         omitted: departure.omitted.try_into().unwrap_or(u32::MAX),
         node: node.to_string(),
+        next_hops: departure.next_hops.iter().map(next_hop).collect(),
     }
+}
+
+fn next_hop(hop: &NextHop) -> api::NextHop {
+    let (service, port) =
+        hop.backend.as_ref().map(|to| (to.service.to_string(), to.port.into())).unwrap_or_default();
+    let gateway = hop.gateway.as_ref().map(ToString::to_string).unwrap_or_default();
+    api::NextHop { step: Some(step(&hop.step)), gateway, service, port }
 }
 
 fn way(way: &Way) -> api::Way {

@@ -25,12 +25,13 @@ use landbridge_kvstore_schema::{
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::label_selector::LabelSelector;
 use super::part::{Effect, RulePort, parse, read_list, with_effect, with_ports};
 use crate::objects::fields::{namespaced_name, object_name};
-use crate::objects::label_keys::NAMESPACE_LABEL;
+use crate::objects::gateway::SERVICE_ACCOUNT;
+use crate::objects::label_keys::{NAMESPACE_LABEL, SERVICE_ACCOUNT_LABEL};
 use crate::objects::{FieldError, FieldPath, NamedPolicy, PolicyKind, PolicyName, Warnings};
 
 use crate::objects::fields::addresses;
@@ -182,8 +183,8 @@ enum RulePeer {
     Peer(PolicyPeer),
     Service(ServiceName),
     Reference(PeerReference),
-    /// An entity without members, with the reason if its author may expect some.
-    Nothing(Option<FieldError>),
+    /// An entity without members.
+    Nothing,
 }
 
 impl From<IngressRule> for DirectionRule {
@@ -411,7 +412,7 @@ impl DirectionRule {
                     RulePeer::Peer(peer) => peers.push(peer),
                     RulePeer::Service(service) => services.push(service),
                     RulePeer::Reference(reference) => references.push(reference),
-                    RulePeer::Nothing(reason) => warnings.extend(reason),
+                    RulePeer::Nothing => {}
                 }
             }
         }
@@ -476,11 +477,15 @@ fn read_entity(path: &FieldPath, entity: &Value) -> Result<RulePeer, FieldError>
         Some("kube-apiserver") => service(path, "default", "kubernetes"),
         Some("world-ipv4") => read_cidr(path, &"0.0.0.0/0".into()),
         Some("world-ipv6") => read_cidr(path, &"::/0".into()),
-        Some("ingress") => Ok(RulePeer::Nothing(Some(
-            path.error("the entity ingress selects nothing, because there are no Gateways yet"),
-        ))),
+        Some("ingress") => {
+            let any = [NAMESPACE_LABEL, CLUSTER_LABEL].map(|key| json!({"key": key, "operator": "Exists"}));
+            read_pods(
+                path,
+                &json!({"matchLabels": {SERVICE_ACCOUNT_LABEL: SERVICE_ACCOUNT}, "matchExpressions": any}),
+            )
+        }
         // Each pod has its identity before it has a network, and probes end at nodes.
-        Some("none" | "init" | "unmanaged" | "health") => Ok(RulePeer::Nothing(None)),
+        Some("none" | "init" | "unmanaged" | "health") => Ok(RulePeer::Nothing),
         _ => parse(path, entity).map(PolicyPeer::Entity).map(RulePeer::Peer),
     }
 }

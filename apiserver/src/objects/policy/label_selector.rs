@@ -68,6 +68,32 @@ impl LabelSelector {
     }
 }
 
+/// Whether a `LabelSelector` selects an object with these labels. An invalid one selects none.
+pub(in crate::objects) fn selects_labels(
+    selector: &serde_json::Value,
+    labels: &BTreeMap<String, String>,
+) -> bool {
+    let key = |key: &str| LabelKey { source: None, key: key.to_owned() };
+    let read = LabelSelector::deserialize(selector)
+        .ok()
+        .and_then(|selector| selector.read(&FieldPath::default(), key).ok());
+    read.is_some_and(|selector| selects(&selector, labels))
+}
+
+/// For objects without identities, so that the source of a key does not matter.
+pub(crate) fn selects(selector: &Selector, labels: &BTreeMap<String, String>) -> bool {
+    selector.expressions.iter().all(|expression| {
+        let label = labels.get(&expression.key.key);
+        let is_listed = label.is_some_and(|value| expression.values.contains(value));
+        match expression.operator {
+            LabelOperator::In => is_listed,
+            LabelOperator::NotIn => !is_listed,
+            LabelOperator::Exists => label.is_some(),
+            LabelOperator::DoesNotExist => label.is_none(),
+        }
+    })
+}
+
 /// The source of the labels of hosts and the world.
 const RESERVED: &str = "reserved";
 

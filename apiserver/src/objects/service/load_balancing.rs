@@ -94,7 +94,6 @@ fn request_balancing(
         limit.ok_or_else(|| format!("invalid value {text:?}, use 1 to 4096"))
     };
     let is_opaque = |port: &&types::ServicePort| {
-        let is_http = |name: &str| HTTP_PROTOCOLS.iter().any(|known| name.eq_ignore_ascii_case(known));
         matches!(port.protocol.as_deref(), None | Some("TCP"))
             && !port.app_protocol.as_deref().is_none_or(is_http)
     };
@@ -206,6 +205,11 @@ fn session_affinity_seconds(spec: &types::ServiceSpec) -> Result<u32, FieldError
         let path = path.field("sessionAffinityConfig").field("clientIP").field("timeoutSeconds");
         path.error(format!("invalid timeout {seconds}, use 1 to {MAX_TIMEOUT_SECONDS} seconds"))
     })
+}
+
+/// Whether an `appProtocol` stands for HTTP without TLS.
+pub(in crate::objects) fn is_http(name: &str) -> bool {
+    HTTP_PROTOCOLS.iter().any(|known| name.eq_ignore_ascii_case(known))
 }
 
 #[cfg(test)]

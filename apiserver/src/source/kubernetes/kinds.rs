@@ -72,9 +72,8 @@ pub(in super::super) async fn list_policy_objects(
     Ok(objects)
 }
 
-/// Watches all kinds.
-pub(super) fn watch_all(client: &Client) -> SelectAll<BoxStream<'static, KindEvent>> {
-    select_all(Kind::watched().map(|kind| kind.read_with(Watch { client: client.clone(), kind })))
+pub(super) fn watch_all(client: &Client, kinds: Vec<Kind>) -> SelectAll<BoxStream<'static, KindEvent>> {
+    select_all(kinds.into_iter().map(|kind| kind.read_with(Watch { client: client.clone(), kind })))
 }
 
 struct Watch {
@@ -137,7 +136,7 @@ where
         Err(error) if kind.is_optional() && status_code(&error) == Some(404) => Change::Missing,
         Err(error) => Change::Failed(failure(kind, &error)),
     };
-    events(api).map(move |event| KindEvent { kind, change: change(event) }).boxed()
+    events(api, kind).map(move |event| KindEvent { kind, change: change(event) }).boxed()
 }
 
 fn id_of<K: Resource>(object: &K, resource: &K::DynamicType) -> ObjectId {
@@ -159,12 +158,13 @@ const RELIST_INTERVAL: Duration = Duration::from_mins(10);
 ///
 /// From time to time, it lists again: after Kubernetes was restored from a backup, a watch continues without an error and
 /// leaves out changes.
-fn events<K>(api: Api<K>) -> BoxStream<'static, watcher::Result<Event<K>>>
+fn events<K>(api: Api<K>, kind: Kind) -> BoxStream<'static, watcher::Result<Event<K>>>
 where
     K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
     let start = move |streams_lists: bool| {
         let config = Config::default();
+        let config = if kind == Kind::Secret { config.fields("type=kubernetes.io/tls") } else { config };
         let config = if streams_lists { config.streaming_lists() } else { config };
         StreamBackoff::new(watcher(api.clone(), config), DefaultBackoff::default()).boxed()
     };

@@ -50,12 +50,17 @@ struct KindState {
 }
 
 impl ObservedObjects {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(has_gateway_api: bool) -> Self {
         Self {
             objects: Objects { has_control_plane: true, ..Objects::default() },
-            kinds: Kind::watched().map(|kind| (kind, KindState::default())).collect(),
+            kinds: Kind::watched(has_gateway_api).map(|kind| (kind, KindState::default())).collect(),
             problems: BTreeMap::new(),
         }
+    }
+
+    /// Returns the kinds that it expects.
+    pub(super) fn kinds(&self) -> Vec<Kind> {
+        self.kinds.keys().copied().collect()
     }
 
     /// Updates the objects. Returns the problem of a changed object, if it has one.
@@ -214,7 +219,7 @@ impl ObservedObjects {
 
     /// Removes errors that did not happen again, and objects that were missing for long enough.
     pub(super) fn expire(&mut self, now: Instant) {
-        for kind in Kind::watched() {
+        for kind in self.kinds() {
             if self.kind(kind).held.is_empty() {
                 self.kind(kind).brake = Brake::default();
             } else {
@@ -269,7 +274,7 @@ mod tests {
     #[test]
     fn an_incomplete_list_removes_many_objects_only_after_a_while() {
         let kind = Kind::Namespace;
-        let mut observed = ObservedObjects::new();
+        let mut observed = ObservedObjects::new(false);
         let start = Instant::now();
         let list = |observed: &mut ObservedObjects, numbers: std::ops::Range<usize>| {
             let objects = numbers.map(applied);

@@ -40,6 +40,7 @@ impl Cluster {
             encryption: false,
             direct_peers: false,
             mcs_api: false,
+            gateway_api: false,
             sync_endpoint_slices: false,
             public_url: Vec::new(),
             node_address: None,

@@ -37,6 +37,7 @@ impl WatchedApi {
         let source = Source::watch_kubernetes(
             client,
             landbridge_apiserver::objects::addresses::Ipam::Kubernetes,
+            false,
             stop.clone(),
         );
         Self { api, objects: source.objects(), problems: source.problems(), source, stop }

@@ -46,6 +46,7 @@ impl Cluster {
         let source = Source::watch_kubernetes(
             client.clone(),
             landbridge_apiserver::objects::addresses::Ipam::Kubernetes,
+            false,
             stop.clone(),
         );
         let (sender, problems) = watch::channel(Vec::new());

@@ -60,6 +60,8 @@ pub(super) struct Values {
     host_firewall: HostFirewall,
     encryption: Encryption,
     proxy: Proxy,
+    #[serde(rename = "gatewayAPI")]
+    gateway_api: Switch,
     dns_proxy: DnsProxy,
     labels: String,
     bpf: Bpf,

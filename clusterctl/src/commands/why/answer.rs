@@ -30,6 +30,9 @@ pub(super) struct Answer {
     pub(super) ways: Vec<WayAnswer>,
     /// Number of further backends, which were not examined.
     pub(super) omitted: u32,
+    /// The way to each backend of a route: from a Gateway, or from the client.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) next_hops: Vec<Self>,
     /// Why parts of the answer are missing.
     pub(super) unknown: Vec<String>,
     /// What may be interesting besides.
@@ -100,6 +103,7 @@ impl Answer {
             steps: Vec::new(),
             ways: Vec::new(),
             omitted: 0,
+            next_hops: Vec::new(),
             unknown: Vec::new(),
             notes: Vec::new(),
         }
@@ -179,14 +183,21 @@ impl Answer {
             }
         }
         let is_blocked = self.steps.iter().any(NodeStep::is_obstacle)
-            || self.ways.iter().any(|way| way.allowed == Some(false));
+            || self.ways.iter().any(|way| way.allowed == Some(false))
+            || self.next_hops.iter().any(|hop| hop.allowed == Some(false));
         let is_complete = self.unknown.is_empty() && self.ways.iter().all(|way| way.allowed.is_some());
         self.allowed = if is_blocked { Some(false) } else { is_complete.then_some(true) };
     }
 
+    /// This hop, and the next ones.
+    pub(super) fn hops(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.next_hops)
+    }
+
     /// The obstacles with their steps, in the order of the connection.
     pub(super) fn obstacles(&self) -> impl Iterator<Item = (&NodeStep, &Obstacle)> {
-        let steps = self.steps.iter().chain(self.ways.iter().flat_map(|way| &way.steps));
+        let steps =
+            self.hops().flat_map(|hop| hop.steps.iter().chain(hop.ways.iter().flat_map(|way| &way.steps)));
         steps.filter_map(|step| Some((step, step.step.obstacle.as_ref()?)))
     }
 

@@ -12,7 +12,7 @@ use super::clusters::Clusters;
 
 pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result<()> {
     print_line(title(answer))?;
-    let rows: Vec<_> = rows(answer).collect();
+    let rows: Vec<_> = answer.hops().flat_map(rows).collect();
     if !rows.is_empty() {
         print_line("")?;
         print_table(["NODE", "STEP", "RESULT"], rows)?;
@@ -25,7 +25,7 @@ pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result
         }
         print_detail("fix", &fix(answer, step, obstacle, clusters))?;
     }
-    for drops in answer.ways.iter().flat_map(|way| &way.drops) {
+    for drops in answer.hops().flat_map(|hop| &hop.ways).flat_map(|way| &way.drops) {
         let (packets, last) = (drops.drops.packets, Duration::from_millis(drops.drops.last_millis_ago));
         let period = Duration::from_millis(drops.drops.period_millis);
         let text = format!(
@@ -81,7 +81,7 @@ fn title(answer: &Answer) -> String {
             Mark::Warning,
             format!("no obstacle between {from} and {to} ({protocol}), but a part is unknown"),
         ),
-        Some(false) if ways.len() > 1 && blocked < ways.len() => {
+        Some(false) if (1..ways.len()).contains(&blocked) => {
             let all = ways.len();
             (Mark::Bad, format!("{from} cannot connect to {blocked} of {all} backends of {to} ({protocol})"))
         }

@@ -5,12 +5,14 @@ mod direct_peers;
 mod dns_pattern;
 mod external_access;
 mod failover;
+mod gateway;
 mod kafka_api;
 mod layer7;
 mod load_balancing;
 mod pod;
 mod policy;
 mod prefilter;
+mod route;
 mod service;
 mod service_cidrs;
 
@@ -19,6 +21,7 @@ pub use direct_peers::{Addresses, DirectPeer};
 pub use dns_pattern::{DnsPattern, InvalidDnsPattern};
 pub use external_access::{ExternalAccess, NodePortRange, TrafficPolicy};
 pub use failover::{Failover, PassiveHealth, stopped_fault_key};
+pub use gateway::{Certificates, Gateway, Listener, ListenerProtocol, NodeGateways, RoutingKey};
 pub use kafka_api::KafkaApi;
 pub use layer7::{HeaderMatch, HttpRule, KafkaRole, KafkaRule, Layer7Rules, Mismatch};
 pub use load_balancing::{
@@ -30,6 +33,10 @@ pub use policy::{
     PolicyPort, PolicyRule, PortName, Selector, ServiceName,
 };
 pub use prefilter::PrefilterRecord;
+pub use route::{
+    BackendPort, BackendTls, Cors, Filters, Header, HeaderChanges, MatchKind, Mirror, PathChange, PathMatch,
+    Redirect, Rewrite, Route, RouteBackend, RouteMatch, RouteParent, RouteRule, ValueMatch,
+};
 pub use service::{
     Affinity, LocalBackend, LocalBackendPort, LocalPort, LocalService, TopologyHints, count_backends,
 };

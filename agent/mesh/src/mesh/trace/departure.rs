@@ -41,7 +41,7 @@ impl Mesh {
         let targets = self.most_different(targets);
         let ways: Vec<_> =
             targets.iter().map(|target| self.way(maps, is_direct, question, *target)).collect();
-        Departure { steps, omitted: all - ways.len(), ways }
+        Departure { steps, omitted: all - ways.len(), ways, next_hops: self.next_hops(question) }
     }
 
     /// Selects the targets to examine: first one of each node, then another one of each, and so on.

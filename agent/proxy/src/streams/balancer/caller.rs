@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -15,10 +15,11 @@ use tokio::time::timeout;
 use tower::retry::budget::{Budget as _, TpsBudget};
 
 use super::choice::{Draw, Frontend, Load};
-use super::pool::{Fault, Pool, Stream};
+use super::pool::{Dial, Fault, Pool, Stream};
 use super::replay::Replay;
 use crate::sockets::Intercepted;
 use crate::streams::lock;
+use crate::streams::transport::Transport;
 
 /// The maps have a new service before the proxy. Its first connections wait so long for it.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -109,6 +110,9 @@ impl Caller {
     /// # Errors
     /// If the agent does not tell the proxy about the service.
     pub(in crate::streams) async fn wait_for_service(&self) -> io::Result<()> {
+        if !self.is_removed() {
+            return Ok(());
+        }
         let mut changes = self.frontend.subscribe();
         timeout(SERVICE_TIMEOUT, changes.wait_for(|(_, is_balanced)| *is_balanced))
             .await?
@@ -171,6 +175,42 @@ impl Caller {
     /// Returns the backend for a connection that is not HTTP.
     pub(in crate::streams) fn select_once(self: &Arc<Self>) -> Option<BalancedBackend> {
         self.select(&[], false).map(|selected| selected.backend)
+    }
+
+    /// Connects to a backend from the address `source`, with as many tries as the service has. The try stands for the connection.
+    pub(in crate::streams) async fn connect(
+        self: &Arc<Self>,
+        source: IpAddr,
+        dial: &Dial,
+    ) -> Option<(Transport, Try)> {
+        let mut tried = Vec::new();
+        loop {
+            let is_last = tried.len() + 1 >= self.frontend().source.tries.into();
+            let mut attempt = self.select(&tried, is_last)?;
+            match attempt
+                .pool
+                .open((&attempt.packet((source, 0).into()), dial), CONNECT_TIMEOUTS[usize::from(is_last)])
+                .await
+            {
+                Ok(stream) => {
+                    attempt.count_response(false);
+                    return Some((stream, attempt));
+                }
+                Err(fault) => {
+                    attempt.count_fault(&fault);
+                    if is_last {
+                        attempt.count_failure(&fault);
+                        return None;
+                    }
+                }
+            }
+            tried.push(attempt.backend);
+        }
+    }
+
+    /// Whether a backend still gets new traffic.
+    pub(in crate::streams) fn uses(&self, backend: &BalancedBackend) -> bool {
+        self.frontend().uses(backend)
     }
 
     pub(super) fn set_frontend(&self, new: Option<&Arc<Frontend>>) {
@@ -240,10 +280,21 @@ impl Try {
         self.backend
     }
 
+    /// Returns the connection from a client to the backend.
+    pub(in crate::streams) const fn packet(&self, client: SocketAddr) -> Intercepted {
+        Intercepted {
+            client,
+            server: self.backend.address,
+            is_tcp: true,
+            is_ingress: false,
+            peer: self.backend.identity,
+        }
+    }
+
     /// Sends the request. If the node of the backend becomes unreachable, it gives up as soon as it `can_move` to another one.
     pub(in crate::streams) async fn send(
         &mut self,
-        packet: &Intercepted,
+        to: (&Intercepted, &Dial),
         request: Request<Replay>,
         is_last: bool,
         can_move: impl Fn() -> bool,
@@ -251,7 +302,7 @@ impl Try {
         self.sent_at = Some(Instant::now());
         tokio::select! {
             biased;
-            sent = self.pool.send(packet, request, CONNECT_TIMEOUTS[usize::from(is_last)], &mut self.stream) => {
+            sent = self.pool.send(to, request, CONNECT_TIMEOUTS[usize::from(is_last)], &mut self.stream) => {
                 sent.map_err(|fault| if self.pool.lost.is_cancelled() && !fault.is_safe_to_repeat(false) { Fault::Unreachable } else { fault })
             }
             true = async { self.pool.unreachable.cancelled().await; can_move() } => Err(Fault::Unreachable),
@@ -276,7 +327,7 @@ impl Try {
         let (address, state) = (Some(self.backend.address), &mut *lock(&self.caller.state));
         self.sent_at = None;
         match fault {
-            Fault::Refused => state.count(address, Refused),
+            Fault::Refused | Fault::Handshake => state.count(address, Refused),
             Fault::Unanswered | Fault::Unreachable => state.count(address, Unanswered),
             Fault::Timeout => state.count_stall(address),
             Fault::Died | Fault::Invalid => state.results.entry(address).or_default().server_errors += 1,

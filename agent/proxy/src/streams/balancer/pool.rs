@@ -11,14 +11,14 @@ use hyper::rt::Executor;
 use hyper::{Request, Response, Version};
 use hyper_util::rt::TokioIo;
 use socket2::SockRef;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::Replay;
+use super::{BackendTls, Replay};
 use crate::sockets::Intercepted;
 use crate::streams::lock;
 use crate::streams::server_stream::ServerStream;
+use crate::streams::transport::{Transport, plain, socket};
 
 /// Limit for the headers of a request, and for a read of HTTP/1.
 pub(in crate::streams) const MAX_HEAD_BYTES: u32 = 64 << 10;
@@ -34,11 +34,21 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// quarter of an hour. The value is that of gRPC (proposal A18).
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How connections to a backend are opened.
+#[derive(Clone)]
+pub(in crate::streams) enum Dial {
+    /// In the name of a pod.
+    AsClient,
+    AsGateway(Option<Arc<BackendTls>>),
+}
+
 /// Why a try has no response.
 #[derive(Debug)]
 pub(in crate::streams) enum Fault {
     /// The backend refuses the connection.
     Refused,
+    /// Its TLS does not fit the policy.
+    Handshake,
     /// It does not answer the SYN.
     Unanswered,
     /// It takes no more requests on a connection, and has not begun this one (RFC 9113, section 8.7).
@@ -76,7 +86,7 @@ impl Fault {
     /// Whether another backend may get the request. One that a backend may have processed has to be idempotent.
     pub(in crate::streams) const fn is_safe_to_repeat(&self, is_idempotent: bool) -> bool {
         match self {
-            Self::Refused | Self::Unanswered | Self::Unprocessed => true,
+            Self::Refused | Self::Handshake | Self::Unanswered | Self::Unprocessed => true,
             Self::Died | Self::Unreachable | Self::Timeout => is_idempotent,
             Self::Invalid | Self::Reset(_) => false,
         }
@@ -106,7 +116,7 @@ impl Pool {
     /// Sends a request in the version of the client. `stream` gets what has to live as long as the response.
     pub(super) async fn send(
         &self,
-        packet: &Intercepted,
+        to: (&Intercepted, &Dial),
         mut request: Request<Replay>,
         connect_timeout: Duration,
         stream: &mut Option<Stream>,
@@ -114,7 +124,7 @@ impl Pool {
         let is_http2 = request.version() == Version::HTTP_2;
         loop {
             let (sent, is_new) = if is_http2 {
-                let (mut sender, count, is_new) = self.in_time(connect_timeout, self.http2(packet)).await?;
+                let (mut sender, count, is_new) = self.in_time(connect_timeout, self.http2(to)).await?;
                 *stream = Some(count);
                 (sender.try_send_request(request).await, is_new)
             } else {
@@ -122,7 +132,7 @@ impl Pool {
                 let is_new = idle.is_none();
                 let mut sender = match idle {
                     Some(sender) => sender,
-                    None => self.in_time(connect_timeout, self.open_http1(packet)).await?,
+                    None => self.in_time(connect_timeout, self.open_http1(to)).await?,
                 };
                 let sent = sender.try_send_request(request).await;
                 lock(&self.http1).extend(sent.is_ok().then(|| (sender, Instant::now())));
@@ -139,6 +149,17 @@ impl Pool {
                 None => return Err(Fault::of(error.into_error())),
             };
         }
+    }
+
+    /// Opens a connection for another protocol than HTTP. A backend may leave its data unread for long.
+    pub(super) async fn open(
+        &self,
+        to: (&Intercepted, &Dial),
+        connect_timeout: Duration,
+    ) -> Result<Transport, Fault> {
+        let stream = self.in_time(connect_timeout, connect(to)).await?;
+        SockRef::from(socket(&stream)).set_tcp_user_timeout(None).map_err(|_| Fault::Refused)?;
+        Ok(stream)
     }
 
     /// Closes connections after their open requests: all, or those of HTTP/1 that are idle for too long.
@@ -164,11 +185,11 @@ impl Pool {
         Some(all.remove(at).0)
     }
 
-    async fn open_http1(&self, packet: &Intercepted) -> Result<http1::SendRequest<Replay>, Fault> {
+    async fn open_http1(&self, to: (&Intercepted, &Dial)) -> Result<http1::SendRequest<Replay>, Fault> {
         let mut builder = http1::Builder::new();
         builder.writev(false).preserve_header_case(true).max_buf_size(MAX_HEAD_BYTES as usize);
         let (sender, connection) =
-            Box::pin(builder.handshake(TokioIo::new(ServerStream::new(connect(packet).await?))))
+            Box::pin(builder.handshake(TokioIo::new(ServerStream::new(connect(to).await?))))
                 .await
                 .map_err(|_| Fault::Refused)?;
         UntilLost(self.lost.clone()).execute(connection.with_upgrades());
@@ -176,7 +197,10 @@ impl Pool {
     }
 
     /// Returns a connection with room for a stream, and whether it is new.
-    async fn http2(&self, packet: &Intercepted) -> Result<(http2::SendRequest<Replay>, Stream, bool), Fault> {
+    async fn http2(
+        &self,
+        to: (&Intercepted, &Dial),
+    ) -> Result<(http2::SendRequest<Replay>, Stream, bool), Fault> {
         let mut all = self.http2.lock().await;
         all.retain(|(sender, _)| !sender.is_closed());
         if let Some((sender, streams)) =
@@ -188,7 +212,7 @@ impl Pool {
         let mut builder = http2::Builder::new(executor.clone());
         builder.max_send_buf_size(SEND_BUFFER_BYTES).max_header_list_size(MAX_HEAD_BYTES);
         builder.initial_stream_window_size(WINDOWS[0]).initial_connection_window_size(WINDOWS[1]);
-        let (sender, connection) = Box::pin(builder.handshake(TokioIo::new(connect(packet).await?)))
+        let (sender, connection) = Box::pin(builder.handshake(TokioIo::new(connect(to).await?)))
             .await
             .map_err(|_| Fault::Refused)?;
         executor.execute(connection);
@@ -198,13 +222,21 @@ impl Pool {
     }
 }
 
-async fn connect(packet: &Intercepted) -> Result<TcpStream, Fault> {
+async fn connect((packet, dial): (&Intercepted, &Dial)) -> Result<Transport, Fault> {
     let fault = |error: io::Error| {
         if error.kind() == io::ErrorKind::TimedOut { Fault::Unanswered } else { Fault::Refused }
     };
-    let stream = packet.connect().await.map_err(fault)?;
+    let stream = if matches!(dial, Dial::AsClient) {
+        packet.connect().await
+    } else {
+        packet.connect_as_gateway().await
+    };
+    let stream = stream.map_err(fault)?;
     SockRef::from(&stream).set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT)).map_err(fault)?;
-    Ok(stream)
+    match dial {
+        Dial::AsGateway(Some(tls)) => tls.connect(stream).await.map_err(|_| Fault::Handshake),
+        _ => Ok(plain(stream)),
+    }
 }
 
 impl<F: Future + Send + 'static> Executor<F> for UntilLost {

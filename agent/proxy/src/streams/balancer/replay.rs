@@ -12,6 +12,8 @@ use crate::streams::lock;
 
 /// A request is not repeated once more of its body was sent.
 const MAX_BYTES: usize = 32 << 10;
+/// The number of a reader that gets only what is kept, and that no other one stops.
+const COPY: u32 = u32::MAX;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -66,6 +68,15 @@ impl<B: Body> Replay<B> {
         })
     }
 
+    /// Returns a further reader, if the whole body is read and kept.
+    pub(in crate::streams) fn copy(&self) -> Option<Self> {
+        let is_whole = |recording: &Recording<B>| {
+            recording.bytes.is_some() && (recording.has_ended || recording.source.is_end_stream())
+        };
+        let copy = || Self { shared: self.shared.clone(), number: COPY, position: 0, has_trailers: false };
+        self.shared.as_ref().is_none_or(|shared| is_whole(&lock(shared))).then(copy)
+    }
+
     /// Returns a new reader, and stops the present one. Without [`Replay::rewind`], it may get only the rest of the body.
     pub(in crate::streams) fn again(&self) -> Self {
         let number = self.shared.as_ref().map_or(0, |shared| {
@@ -89,7 +100,7 @@ impl<B: Body<Data = Bytes, Error: Into<Error>> + Unpin> Body for Replay<B> {
             return Poll::Ready(None);
         };
         let recording = &mut *lock(shared);
-        if recording.reader != *number {
+        if ![recording.reader, COPY].contains(number) {
             return Poll::Ready(Some(Err("a later try sends the request".into())));
         }
         let known = recording.bytes.as_ref().and_then(|bytes| bytes.get(*position..));
@@ -122,7 +133,7 @@ impl<B: Body<Data = Bytes, Error: Into<Error>> + Unpin> Body for Replay<B> {
     fn is_end_stream(&self) -> bool {
         self.shared.as_ref().is_none_or(|shared| {
             let Recording { source, bytes, trailers, has_ended, reader, .. } = &*lock(shared);
-            *reader == self.number
+            [*reader, COPY].contains(&self.number)
                 && bytes.as_ref().is_none_or(|bytes| self.position >= bytes.len())
                 && (trailers.is_none() || self.has_trailers)
                 && (*has_ended || source.is_end_stream())

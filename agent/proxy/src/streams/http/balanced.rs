@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::Either;
-use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderMap};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
@@ -21,36 +20,51 @@ use tokio::time::{Instant, timeout_at};
 
 use super::request::{self, Refusal};
 use super::upstream::Failure;
-use super::{Error, Kind, Reply, Session, opens_tunnel};
+use super::{Error, Exchange, Kind, Reply, Session, opens_tunnel};
 use crate::rules::Access;
-use crate::sockets::Intercepted;
-use crate::streams::balancer::{Caller, Fault, Replay};
+use crate::streams::balancer::{Dial, Fault, Replay};
+use crate::streams::gateway::Way;
+
+/// A request on its way to the backends of one service.
+pub(super) struct Call<'a> {
+    pub(super) way: &'a Way,
+    /// That of the client's request. A Gateway may have changed the version since.
+    pub(super) kind: Kind,
+    pub(super) has_two_lengths: bool,
+    /// In place of that of the service.
+    pub(super) timeout_millis: Option<u32>,
+}
 
 impl Session {
     pub(super) async fn balance(
         self: &Arc<Self>,
-        caller: &Arc<Caller>,
-        (mut parts, body): (Parts, Incoming),
-        has_two_lengths: bool,
+        Call { way: Way { source, caller, dial }, kind, has_two_lengths, timeout_millis }: Call<'_>,
+        mut parts: Parts,
+        body: &Replay,
     ) -> Result<Response<Reply>, Error> {
-        self.upstream.set_connected();
-        let (kind, body, frontend) = (Kind::of(&parts), Replay::new(body), caller.frontend());
+        let frontend = caller.frontend();
         let (settings, mut upgrade) = (&frontend.source.settings, parts.extensions.remove::<OnUpgrade>());
         let Some(open) = caller.admit(settings.max_requests) else {
-            return self.refuse_for_service(Refusal::TooManyRequests, parts, &body).await;
+            return self.refuse_for_service(Refusal::TooManyRequests, (parts, body), kind).await;
         };
         let after = |millis: u32| (millis > 0).then(|| Instant::now() + Duration::from_millis(millis.into()));
-        let (deadline, is_idempotent, mut tried) =
-            (after(settings.timeout_millis), parts.method.is_idempotent(), Vec::new());
+        let (deadline, is_idempotent, mut tried) = (
+            after(timeout_millis.unwrap_or(settings.timeout_millis)),
+            parts.method.is_idempotent(),
+            Vec::new(),
+        );
         loop {
             let is_last = tried.len() + 1 >= frontend.source.tries.into();
             let Some(mut attempt) = caller.select(&tried, is_last) else {
-                return self.refuse_for_service(Refusal::NoBackend, parts, &body).await;
+                return self.refuse_for_service(Refusal::NoBackend, (parts, body), kind).await;
             };
             let backend = attempt.backend();
-            let packet =
-                Intercepted { server: backend.address, peer: backend.identity, ..self.connection.packet };
-            let (access, mut sent) = (self.connection.rules().for_backend(&packet), parts.clone());
+            let packet = attempt.packet((*source, self.connection.packet.client.port()).into());
+            let access = match dial {
+                Dial::AsClient => self.connection.rules().for_backend(&packet),
+                Dial::AsGateway(_) => Access::everything(),
+            };
+            let mut sent = parts.clone();
             let (mut exchange, head, refusal) = self.begin(packet, &access, &mut sent, has_two_lengths);
             if let Some(refusal) = refusal {
                 kind.discard(body.again()).await;
@@ -63,7 +77,7 @@ impl Session {
             }
             let can_repeat = || !is_last && body.can_repeat();
             let of_try = after(settings.try_timeout_millis).filter(|_| is_idempotent && !is_last);
-            let sending = attempt.send(&packet, request, is_last, || is_idempotent && can_repeat());
+            let sending = attempt.send((&packet, dial), request, is_last, || is_idempotent && can_repeat());
             let sent = match deadline.into_iter().chain(of_try).min() {
                 Some(limit) => timeout_at(limit, sending).await.unwrap_or(Err(Fault::Timeout)),
                 None => sending.await,
@@ -87,7 +101,11 @@ impl Session {
                             let Some((upgrade, headers)) = upgrade.take().zip(headers) else {
                                 return exchange.fail(Failure::Refuse(Refusal::BadResponse), kind);
                             };
-                            self.open_tunnel((upgrade, head, headers), &mut response, Some(packet));
+                            self.open_tunnel(
+                                (upgrade, head, headers),
+                                &mut response,
+                                matches!(dial, Dial::AsClient).then_some(packet),
+                            );
                         } else {
                             // The connection of the client outlives that to the backend.
                             remove_connection_options(response.headers_mut());
@@ -112,17 +130,24 @@ impl Session {
         }
     }
 
-    /// Answers a request that goes to no backend.
-    async fn refuse_for_service(
+    /// Reports a request that goes to no backend.
+    pub(super) async fn begin_without_backend(
+        self: &Arc<Self>,
+        (mut parts, body): (Parts, &Replay),
+        kind: Kind,
+    ) -> Exchange {
+        let (exchange, ..) = self.begin(self.connection.packet, &Access::everything(), &mut parts, false);
+        kind.discard(body.again()).await;
+        exchange
+    }
+
+    pub(super) async fn refuse_for_service(
         self: &Arc<Self>,
         refusal: Refusal,
-        mut parts: Parts,
-        body: &Replay,
+        request: (Parts, &Replay),
+        kind: Kind,
     ) -> Result<Response<Reply>, Error> {
-        let (kind, access) = (Kind::of(&parts), Access { allows_all: true, ..Access::default() });
-        let (exchange, ..) = self.begin(self.connection.packet, &access, &mut parts, false);
-        kind.discard(body.again()).await;
-        exchange.fail(Failure::Refuse(refusal), kind)
+        self.begin_without_backend(request, kind).await.fail(Failure::Refuse(refusal), kind)
     }
 }
 
@@ -135,6 +160,7 @@ fn remove_connection_options(headers: &mut HeaderMap) {
 fn failure(fault: Fault) -> Failure {
     Failure::Refuse(match fault {
         Fault::Refused | Fault::Unanswered | Fault::Unprocessed | Fault::Unreachable => Refusal::Unreachable,
+        Fault::Handshake => Refusal::BackendTls,
         Fault::Timeout => Refusal::Timeout,
         Fault::Died => Refusal::Interrupted,
         Fault::Invalid => Refusal::BadResponse,

@@ -11,10 +11,11 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+
+use crate::streams::transport::Transport;
 
 pub(super) struct ClientStream {
-    stream: TcpStream,
+    stream: Transport,
     first: Bytes,
     is_http1: bool,
     /// Whether the last call was a write, so that the next read probably begins a request.
@@ -24,13 +25,13 @@ pub(super) struct ClientStream {
 
 impl ClientStream {
     /// Returns the stream, and a flag that it sets for a request with two lengths.
-    pub(super) fn new(stream: TcpStream, first: Bytes, is_http1: bool) -> (Self, Arc<AtomicBool>) {
+    pub(super) fn new(stream: Transport, first: Bytes, is_http1: bool) -> (Self, Arc<AtomicBool>) {
         let flag = Arc::<AtomicBool>::default();
         (Self { stream, first, is_http1, expects_head: is_http1, has_two_lengths: Arc::clone(&flag) }, flag)
     }
 
     /// Returns the socket, and the bytes that follow the last request. hyper has read those in `buffered`.
-    pub(super) fn into_parts(self, buffered: Bytes) -> (TcpStream, Bytes) {
+    pub(super) fn into_parts(self, buffered: Bytes) -> (Transport, Bytes) {
         (self.stream, [buffered, self.first].concat().into())
     }
 }

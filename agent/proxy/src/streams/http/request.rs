@@ -37,6 +37,10 @@ pub(super) enum Refusal {
     TooManyRequests,
     Timeout,
     Interrupted,
+    NoRoute,
+    InvalidRoute,
+    Misdirected,
+    BackendTls,
 }
 
 /// The parts of a request that rules look at, besides its headers.
@@ -86,6 +90,18 @@ impl Refusal {
                 4,
                 "The server has not responded within the timeout of the service",
             ),
+            Self::NoRoute => (StatusCode::NOT_FOUND, 12, "No route matches the request"),
+            Self::InvalidRoute => {
+                (StatusCode::INTERNAL_SERVER_ERROR, 14, "The route has no valid backend; its status says why")
+            }
+            Self::Misdirected => {
+                (StatusCode::MISDIRECTED_REQUEST, 14, "This host needs a connection of its own")
+            }
+            Self::BackendTls => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                14,
+                "The TLS of the server does not fit its BackendTLSPolicy",
+            ),
             Self::Interrupted => {
                 (StatusCode::BAD_GATEWAY, 14, "The connection to the server has ended before the response")
             }
@@ -95,13 +111,7 @@ impl Refusal {
 
 /// Finds the rule that allows a request. If the rules are enforced, the request gets the form that they have matched.
 pub(super) fn check<'a>(access: &'a Access, request: &mut Parts, has_two_lengths: bool) -> Checked<'a> {
-    let mut head = Head {
-        method: request.method.clone(),
-        version: request.version,
-        host: HeaderValue::from_static(""),
-        target: request.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")),
-        decoded: None,
-    };
+    let mut head = Head::new(request);
     if let Err(refusal) = head.normalise(request, has_two_lengths) {
         return Checked { head, rule: None, refusal, mismatches: Vec::new() };
     }
@@ -124,6 +134,16 @@ pub(super) fn check<'a>(access: &'a Access, request: &mut Parts, has_two_lengths
         change_header(&mut request.headers, header);
     }
     Checked { head, rule: first, refusal: Refusal::Denied, mismatches }
+}
+
+/// Gives a request the form that routes match: a normal target without scheme and host, and the header `Host`.
+pub(super) fn normalise(request: &mut Parts, has_two_lengths: bool) -> Result<(), Refusal> {
+    let mut head = Head::new(request);
+    head.normalise(request, has_two_lengths)?;
+    head.apply(request);
+    request.headers.insert(HOST, head.host);
+    request.uri = head.target.into();
+    Ok(())
 }
 
 /// Removes other ways to give a server a value for headers that rules name: CGI reads `X_A` as `X-A`, and some servers merge trailers.
@@ -164,6 +184,16 @@ fn is_websocket(headers: &HeaderMap) -> bool {
 }
 
 impl Head {
+    fn new(request: &Parts) -> Self {
+        Self {
+            method: request.method.clone(),
+            version: request.version,
+            host: HeaderValue::from_static(""),
+            target: request.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")),
+            decoded: None,
+        }
+    }
+
     fn normalise(&mut self, request: &Parts, has_two_lengths: bool) -> Result<(), Refusal> {
         let mut hosts = request.headers.get_all(HOST).iter();
         let of_uri = request.uri.authority().map(Authority::as_str);

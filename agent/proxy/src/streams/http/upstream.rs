@@ -15,6 +15,7 @@ use super::request::Refusal;
 use super::{Error, MAX_HEAD_BYTES, SEND_BUFFER_BYTES};
 use crate::sockets::Intercepted;
 use crate::streams::server_stream::ServerStream;
+use crate::streams::transport::plain;
 
 pub(super) struct Upstream {
     /// Those of HTTP/2, for a stream and for the connection.
@@ -137,7 +138,7 @@ impl Upstream {
         }
         let mut builder = http1::Builder::new();
         builder.writev(false).preserve_header_case(true).max_buf_size(MAX_HEAD_BYTES as usize);
-        let (sender, connection) = builder.handshake(TokioIo::new(ServerStream::new(stream))).await?;
+        let (sender, connection) = builder.handshake(TokioIo::new(ServerStream::new(plain(stream)))).await?;
         tokio::spawn(state.drive(connection.with_upgrades()));
         Ok(Sender::Http1(sender))
     }

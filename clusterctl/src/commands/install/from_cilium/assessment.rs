@@ -109,7 +109,12 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
         "use cni.chainingMode=generic-veth, or `clusterctl migrate`",
     ),
     ("enable-ingress-controller", &["true"], Missing, "there is no ingress controller"),
-    ("enable-gateway-api", &["true"], Missing, "there is no Gateway API"),
+    (
+        "enable-gateway-api",
+        &["true"],
+        Differs,
+        "set gatewayAPI.enabled, and the gatewayClassName landbridge; Gateways get new addresses",
+    ),
     ("enable-bgp-control-plane", &["true"], Missing, "there is no BGP"),
     ("enable-ip-masq-agent", &["true"], Missing, "all traffic that leaves the mesh is masqueraded, or none"),
     (

@@ -1,0 +1,119 @@
+//! Finds where routes send the traffic to a Gateway, or to a service.
+
+use std::collections::BTreeSet;
+
+use landbridge_bpf_verdict::packet::protocol::UDP;
+use landbridge_kvstore_schema::{BackendPort, Gateway, ListenerProtocol, NamespacedName};
+
+use super::{Destination, Question, Sender, Step, StepKind};
+use crate::{Mesh, Request, RequestTarget, RouteEntry, RouteTable, RouteTables, RoutedRequest};
+
+/// Number of backends of routes that are examined.
+const MAX_HOPS: usize = 8;
+
+/// A backend of a route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NextHop {
+    pub step: Step,
+    /// The pod that stands for the Gateway on this node. `None` for the route of a service.
+    pub gateway: Option<NamespacedName>,
+    /// `None` if the traffic ends at the route.
+    pub backend: Option<BackendPort>,
+}
+
+impl Mesh {
+    /// With a request, only its route counts. It has no headers.
+    pub(super) fn next_hops(&self, question: &Question) -> Vec<NextHop> {
+        let Some(called) = self.called_port(question) else { return Vec::new() };
+        let tables = RouteTables::new(&self.routing);
+        let (target, host) = match &question.request {
+            Some(Request::Http { method, host, target }) => (
+                RequestTarget::new(target).map(|target| (method, target.normal)),
+                host.clone().unwrap_or_default(),
+            ),
+            _ => (None, String::new()),
+        };
+        let host = host.split(':').next().unwrap_or_default().to_ascii_lowercase();
+        let request = target.as_ref().map(|(method, target)| {
+            let (path, query) = target.split_once('?').unwrap_or((target, ""));
+            RoutedRequest { method, host: &host, path, query }
+        });
+        let mut gateways = self.routing.gateways.iter();
+        let gateway = gateways.find(|(name, gateway)| {
+            name.namespace == called.service.namespace && gateway.service == called.service.name.as_str()
+        });
+        let port = (called.port, called.is_udp);
+        let (owner, routes): (_, Vec<&RouteTable>) = match (gateway, &question.sender) {
+            (Some((name, _)), _) => {
+                let only = request.and_then(|_| tables.listener(name, port, &host));
+                let is_used = |protocol| request.is_none() || protocol == ListenerProtocol::Tcp;
+                let all = tables.listeners(name, port).filter(|one| is_used(one.listener.protocol));
+                (format!("Gateway {name}"), all.chain(only).map(|listener| &listener.routes).collect())
+            }
+            (None, Sender::Pod(pod)) => match tables.of_service(&called, Some(&pod.namespace)) {
+                Some(routes) => (format!("service {}", called.service), vec![routes]),
+                None => return Vec::new(),
+            },
+            (None, Sender::Node) => return Vec::new(),
+        };
+        let entries: Vec<_> = match &request {
+            Some(request) => routes.iter().filter_map(|routes| routes.find(request, |_| None)).collect(),
+            None => routes.iter().flat_map(|routes| routes.entries()).collect(),
+        };
+        let gateway = gateway.and_then(|(name, _)| Gateway::pod(name, &self.local.node));
+        let advice =
+            format!("look at the status of the routes, or at: clusterctl status {}", self.local.cluster);
+        if entries.is_empty() {
+            let text = format!(
+                "{owner} has no route for {}",
+                if request.is_some() { "the request" } else { "the port" }
+            );
+            return vec![NextHop {
+                step: Step::failed(StepKind::Routing, None, text, advice),
+                gateway,
+                backend: None,
+            }];
+        }
+        let mut seen = BTreeSet::new();
+        let hops = entries.into_iter().flat_map(|entry| steps(entry, &owner, &advice));
+        let hops =
+            hops.filter(|(step, backend)| seen.insert(backend.clone().ok_or_else(|| step.text.clone())));
+        hops.take(MAX_HOPS)
+            .map(|(step, backend)| NextHop { step, gateway: gateway.clone(), backend })
+            .collect()
+    }
+
+    fn called_port(&self, question: &Question) -> Option<BackendPort> {
+        let (name, service) = match &question.destination {
+            _ if self.routing.routes.is_empty() && self.routing.gateways.is_empty() => return None,
+            Destination::Service { service, .. } => self.services.get_key_value(service)?,
+            Destination::Address(address) | Destination::Host(_, address) => {
+                self.services.iter().find(|(_, service)| {
+                    service.addresses.contains(address) || service.external.addresses.contains(address)
+                })?
+            }
+            Destination::Pod { .. } | Destination::Node(_) => return None,
+        };
+        let port = match (question.port, &service.ports[..]) {
+            (0, [only]) => only.port.get(),
+            (port, all) => all.iter().map(|port| port.port.get()).find(|known| *known == port)?,
+        };
+        Some(BackendPort { service: name.clone(), port, is_udp: question.protocol == UDP })
+    }
+}
+
+fn steps(entry: &RouteEntry, owner: &str, advice: &str) -> Vec<(Step, Option<BackendPort>)> {
+    let (rule, route) = (entry.rule(), format!("{} of {owner}", entry.name.replacen('/', " ", 1)));
+    let invalid =
+        || (Step::failed(StepKind::Routing, None, format!("{route} has an invalid backend"), advice), None);
+    if rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some()) {
+        return vec![(Step::passed(StepKind::Routing, format!("{route} redirects")), None)];
+    }
+    let of_backends = rule.backends.iter().map(|backend| match &backend.port {
+        Some(port) => {
+            (Step::passed(StepKind::Routing, format!("{route} leads to service {port}")), Some(port.clone()))
+        }
+        None => invalid(),
+    });
+    of_backends.chain(rule.backends.is_empty().then(invalid)).collect()
+}

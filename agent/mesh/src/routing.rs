@@ -1,0 +1,409 @@
+//! The records of Gateways and routes, and the search for the rule of a request.
+//!
+//! ```text
+//! port ─► listener, by host name ─┐
+//!                                 ├─► host name ─► exact path, pattern, longest prefix ─► method, headers, query
+//! port of a service, namespace ───┘
+//! ```
+//!
+//! Host names and paths are looked up, so the number of routes hardly matters. The order is that of Gateway API 1.6
+//! (`HTTPRouteRule.matches`).
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+
+use landbridge_kvstore_schema::{
+    BackendPort, Certificates, Gateway, LandbridgeRecord, Listener, ListenerProtocol, MatchKind,
+    NamespacedName, ObjectName, RecordError, Route, RouteMatch, RouteParent, RouteRule, RoutingKey,
+    ValueMatch,
+};
+use regex::bytes::Regex;
+use serde::{Deserialize, Serialize};
+
+/// All records below [`RoutingKey::prefix`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Routing {
+    pub certificates: BTreeMap<String, Arc<Certificates>>,
+    pub gateways: BTreeMap<NamespacedName, Arc<Gateway>>,
+    pub routes: BTreeMap<Arc<str>, Arc<Route>>,
+}
+
+/// What the routes need of a node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RouteNeeds {
+    pub(crate) backends: BTreeSet<BackendPort>,
+    /// Namespaces with routes of their own for a service of another one.
+    pub(crate) consumers: BTreeSet<ObjectName>,
+}
+
+/// [`Routing`], prepared for searches.
+#[derive(Debug, Default)]
+pub struct RouteTables {
+    /// By port and whether it is for UDP.
+    gateways: BTreeMap<NamespacedName, BTreeMap<(u16, bool), ByHost<RoutedListener>>>,
+    /// By the namespace of the clients, `None` for all others.
+    services: BTreeMap<BackendPort, BTreeMap<Option<ObjectName>, RouteTable>>,
+}
+
+#[derive(Debug)]
+pub struct RoutedListener {
+    pub listener: Listener,
+    pub routes: RouteTable,
+}
+
+/// The routes of one parent.
+#[derive(Debug, Default)]
+pub struct RouteTable(ByHost<Paths>);
+
+/// The parts of a request that routes look at, besides its headers.
+#[derive(Clone, Copy, Debug)]
+pub struct RoutedRequest<'a> {
+    pub method: &'a str,
+    /// Lower case, without a port.
+    pub host: &'a str,
+    /// In its normal form.
+    pub path: &'a str,
+    pub query: &'a str,
+}
+
+/// A match of a rule.
+#[derive(Debug)]
+pub struct RouteEntry {
+    /// Such as `HTTPRoute/shop/cart`.
+    pub name: Arc<str>,
+    route: Arc<Route>,
+    /// The number of the rule, and of its match.
+    at: (usize, usize),
+    /// For the path, then each header and parameter. They are compiled at their first use.
+    patterns: OnceLock<Box<[Option<Regex>]>>,
+}
+
+/// The key is a name, the end of a wildcard from its dot, or empty for all.
+#[derive(Debug)]
+struct ByHost<T>(BTreeMap<Box<str>, T>);
+
+/// Each list has the best match first.
+#[derive(Debug, Default)]
+struct Paths {
+    exact: BTreeMap<Box<str>, Vec<RouteEntry>>,
+    patterns: Vec<RouteEntry>,
+    /// Without the final `/`.
+    prefixes: BTreeMap<Box<str>, Vec<RouteEntry>>,
+}
+
+impl Routing {
+    /// Sets a record, or deletes it.
+    pub(crate) fn apply(
+        &mut self,
+        name: RoutingKey,
+        key: &str,
+        value: Option<&[u8]>,
+    ) -> Result<(), RecordError> {
+        fn set<K: Ord, T: LandbridgeRecord>(
+            all: &mut BTreeMap<K, Arc<T>>,
+            name: K,
+            (key, value): (&str, Option<&[u8]>),
+        ) -> Result<(), RecordError> {
+            all.remove(&name);
+            all.extend(
+                value.map(|value| T::decode(key, value)).transpose()?.map(|record| (name, Arc::new(record))),
+            );
+            Ok(())
+        }
+        match name {
+            RoutingKey::Certificates(name) => set(&mut self.certificates, name, (key, value)),
+            RoutingKey::Gateway(name) => set(&mut self.gateways, name, (key, value)),
+            RoutingKey::Route(name) => set(&mut self.routes, name.into(), (key, value)),
+        }
+    }
+
+    pub(crate) fn needs(&self) -> RouteNeeds {
+        let backends = self.routes.values().flat_map(|route| &route.rules).flat_map(RouteRule::all_backends);
+        let consumers =
+            self.routes.values().flat_map(|route| &route.parents).filter_map(|parent| match parent {
+                RouteParent::Service { clients, .. } => clients.clone(),
+                RouteParent::Listener { .. } => None,
+            });
+        RouteNeeds {
+            backends: backends.filter_map(|backend| backend.port.clone()).collect(),
+            consumers: consumers.collect(),
+        }
+    }
+}
+
+impl RouteTables {
+    pub fn new(routing: &Routing) -> Self {
+        let mut routes: Vec<_> = routing.routes.iter().collect();
+        routes.sort_by_key(|(name, route)| (&route.created, name.split_once('/').map(|(_kind, rest)| rest)));
+        let (mut tables, mut of_listeners) = (Self::default(), BTreeMap::<_, RouteTable>::new());
+        for (name, route) in routes {
+            for parent in &route.parents {
+                match parent {
+                    RouteParent::Listener { gateway, listener, hostnames } => {
+                        let table = of_listeners.entry((gateway, listener)).or_default();
+                        for hostname in hostnames {
+                            table.add(hostname, name, route);
+                        }
+                    }
+                    RouteParent::Service { service, ports, clients } => {
+                        for &port in ports {
+                            let port = BackendPort { service: service.clone(), port, is_udp: false };
+                            tables
+                                .services
+                                .entry(port)
+                                .or_default()
+                                .entry(clients.clone())
+                                .or_default()
+                                .add("", name, route);
+                        }
+                    }
+                }
+            }
+        }
+        for (name, gateway) in &routing.gateways {
+            let ports = tables.gateways.entry(name.clone()).or_default();
+            for listener in &gateway.listeners {
+                let routes = of_listeners.remove(&(name, &listener.name)).unwrap_or_default();
+                let of_port =
+                    ports.entry((listener.port, listener.protocol == ListenerProtocol::Udp)).or_default();
+                of_port.0.insert(
+                    host_key(&listener.hostname),
+                    RoutedListener { listener: listener.clone(), routes },
+                );
+            }
+        }
+        tables
+    }
+
+    /// Returns the listeners at a port, given with whether it is for UDP. All or none of them have TLS.
+    pub fn listeners(
+        &self,
+        gateway: &NamespacedName,
+        port: (u16, bool),
+    ) -> impl Iterator<Item = &RoutedListener> {
+        self.at(gateway, port).into_iter().flat_map(|all| all.0.values())
+    }
+
+    /// Returns the one with the most specific host name that fits. No other gets such requests.
+    pub fn listener(
+        &self,
+        gateway: &NamespacedName,
+        port: (u16, bool),
+        host: &str,
+    ) -> Option<&RoutedListener> {
+        self.at(gateway, port)?.fitting(host).next()
+    }
+
+    /// Returns the routes for the clients in a namespace. `None` if the service gets all their requests.
+    pub fn of_service(&self, port: &BackendPort, clients: Option<&ObjectName>) -> Option<&RouteTable> {
+        let all = self.services.get(port)?;
+        all.get(&clients.cloned()).or_else(|| all.get(&None))
+    }
+
+    fn at(&self, gateway: &NamespacedName, port: (u16, bool)) -> Option<&ByHost<RoutedListener>> {
+        self.gateways.get(gateway)?.get(&port)
+    }
+}
+
+impl RouteTable {
+    /// Returns the best match. `header` returns the values of a header, joined by commas.
+    pub fn find<'h>(
+        &self,
+        request: &RoutedRequest<'_>,
+        header: impl Fn(&str) -> Option<Cow<'h, [u8]>>,
+    ) -> Option<&RouteEntry> {
+        self.0.fitting(request.host).find_map(|paths| {
+            let shorter = |prefix: &&'_ str| prefix.rfind('/').map(|end| &request.path[..end]);
+            let prefixes = std::iter::successors(Some(request.path), shorter)
+                .filter_map(|prefix| paths.prefixes.get(prefix));
+            let lists = paths.exact.get(request.path).into_iter().chain([&paths.patterns]).chain(prefixes);
+            lists.flatten().find(|entry| entry.fits(request, &header))
+        })
+    }
+
+    /// Returns the match for a connection with this server name, or without one.
+    pub fn for_connection(&self, host: &str) -> Option<&RouteEntry> {
+        self.find(&RoutedRequest { method: "", host, path: "/", query: "" }, |_| None)
+    }
+
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &RouteEntry> {
+        self.0
+            .0
+            .values()
+            .flat_map(|paths| paths.exact.values().chain([&paths.patterns]).chain(paths.prefixes.values()))
+            .flatten()
+    }
+
+    /// Routes have to come in their order.
+    fn add(&mut self, hostname: &str, name: &Arc<str>, route: &Arc<Route>) {
+        let paths = self.0.0.entry(host_key(hostname)).or_default();
+        let rank = |of: &RouteMatch| Reverse((of.method.is_some(), of.headers.len(), of.query_params.len()));
+        for (rule, RouteRule { matches, .. }) in route.rules.iter().enumerate() {
+            for (at, new) in matches.iter().enumerate() {
+                let path = new.path.value.as_str();
+                let list = match new.path.kind {
+                    MatchKind::Exact => paths.exact.entry(path.into()).or_default(),
+                    MatchKind::PathPrefix => {
+                        paths.prefixes.entry(path.trim_end_matches('/').into()).or_default()
+                    }
+                    MatchKind::RegularExpression => &mut paths.patterns,
+                };
+                let entry = RouteEntry {
+                    name: Arc::clone(name),
+                    route: Arc::clone(route),
+                    at: (rule, at),
+                    patterns: OnceLock::new(),
+                };
+                // Most lists have one.
+                list.reserve_exact(usize::from(list.is_empty()));
+                list.insert(list.partition_point(|known| rank(known.condition()) <= rank(new)), entry);
+            }
+        }
+    }
+}
+
+impl RouteEntry {
+    /// Returns a copy that does not need its table. It has no compiled patterns.
+    #[must_use]
+    pub fn matched(&self) -> Self {
+        Self {
+            name: Arc::clone(&self.name),
+            route: Arc::clone(&self.route),
+            at: self.at,
+            patterns: OnceLock::new(),
+        }
+    }
+
+    pub fn rule(&self) -> &RouteRule {
+        &self.route.rules[self.at.0]
+    }
+
+    pub fn condition(&self) -> &RouteMatch {
+        &self.rule().matches[self.at.1]
+    }
+
+    /// An exact path or a prefix fits already.
+    fn fits<'h>(&self, request: &RoutedRequest<'_>, header: impl Fn(&str) -> Option<Cow<'h, [u8]>>) -> bool {
+        let RouteMatch { path, method, headers, query_params } = self.condition();
+        let has_pattern = |at: usize, found: &[u8]| {
+            let patterns = self.patterns.get_or_init(|| {
+                let values = headers.iter().chain(query_params).map(|one| (one.kind, &one.value));
+                let all = [(path.kind, &path.value)].into_iter().chain(values);
+                all.map(|(kind, text)| {
+                    (kind == MatchKind::RegularExpression).then(|| RouteMatch::pattern(text).ok())?
+                })
+                .collect()
+            });
+            patterns[at].as_ref().is_some_and(|pattern| pattern.is_match(found))
+        };
+        let has = |at: usize, wanted: &ValueMatch, found: &[u8]| {
+            if wanted.kind == MatchKind::RegularExpression {
+                has_pattern(at, found)
+            } else {
+                wanted.value.as_bytes() == found
+            }
+        };
+        let parameter =
+            |name: &str| form_urlencoded::parse(request.query.as_bytes()).find(|(found, _)| found == name);
+        method.as_ref().is_none_or(|method| method == request.method)
+            && (path.kind != MatchKind::RegularExpression || has_pattern(0, request.path.as_bytes()))
+            && (1..)
+                .zip(headers)
+                .all(|(at, wanted)| header(&wanted.name).is_some_and(|found| has(at, wanted, &found)))
+            && (1 + headers.len()..).zip(query_params).all(|(at, wanted)| {
+                parameter(&wanted.name).is_some_and(|(_, found)| has(at, wanted, found.as_bytes()))
+            })
+    }
+}
+
+fn host_key(hostname: &str) -> Box<str> {
+    hostname.trim_start_matches('*').into()
+}
+
+impl<T> Default for ByHost<T> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<T> ByHost<T> {
+    /// The most specific one comes first.
+    fn fitting<'a>(&'a self, host: &str) -> impl Iterator<Item = &'a T> {
+        let wildcards = host.match_indices('.').map(|(at, _)| &host[at..]);
+        [host].into_iter().chain(wildcards).chain([""]).filter_map(|key| self.0.get(key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Each route is its name, the name of its listener, its host name, and its match.
+    fn tables(routes: &[(&str, &str, &str, Value)]) -> RouteTables {
+        let listener = |name| json!({"name": name, "port": 80, "protocol": "http", "hostname": name});
+        let routes = routes.iter().map(|(name, listener, hostname, condition)| {
+            let parent =
+                json!({"listener": {"gateway": "a/b", "listener": listener, "hostnames": [hostname]}});
+            (format!("HTTPRoute/a/{name}"), json!({"parents": [parent], "rules": [{"matches": [condition]}]}))
+        });
+        let gateways = json!({"a/b": {"listeners": [listener(""), listener("*.own.io")]}});
+        let routes: BTreeMap<_, _> = routes.collect();
+        RouteTables::new(&serde_json::from_value(json!({"gateways": gateways, "routes": routes})).unwrap())
+    }
+
+    #[test]
+    fn the_most_specific_match_wins() {
+        let path = |kind, value| json!({"path": {"type": kind, "value": value}});
+        let tables = tables(&[
+            ("all", "", "", json!({})),
+            ("all-too", "", "", json!({})),
+            ("prefix", "", "", path("PathPrefix", "/v2/")),
+            ("longer", "", "", path("PathPrefix", "/v2/a")),
+            ("pattern", "", "", path("RegularExpression", "/v2/a/[0-9]+")),
+            ("exact", "", "", path("Exact", "/v2/a/1")),
+            ("post", "", "", json!({"method": "POST"})),
+            (
+                "header",
+                "",
+                "",
+                json!({"headers": [{"name": "user", "type": "RegularExpression", "value": "a|b"}]}),
+            ),
+            ("query", "", "", json!({"queryParams": [{"name": "q", "value": "x y"}]})),
+            ("wildcard", "", "*.shop.io", path("PathPrefix", "/w")),
+            ("host", "", "a.shop.io", path("PathPrefix", "/w/h")),
+            ("own", "*.own.io", "*.own.io", path("PathPrefix", "/own")),
+        ]);
+        for (request, expected) in [
+            ("GET x / - -", "all"),
+            ("GET x /v2 - -", "prefix"),
+            ("GET x /v22 - -", "all"),
+            ("POST x /v2/ab - -", "prefix"),
+            ("GET x /v2/a/2x - -", "longer"),
+            ("GET x /v2/a/2 - -", "pattern"),
+            ("GET x /v2/a/1 - -", "exact"),
+            ("POST x / q=x+y a", "post"),
+            ("GET x / q=x+y a", "header"),
+            ("GET x / q=x%20y&q=z ab", "query"),
+            ("GET a.shop.io /w/h - -", "host"),
+            ("GET a.shop.io /w - -", "wildcard"),
+            ("GET b.c.shop.io /w/h - -", "wildcard"),
+            ("GET shop.io /w - -", "all"),
+            ("GET a.own.io /own - -", "own"),
+            ("GET a.own.io / - -", ""),
+        ] {
+            let [method, host, path, query, user] = request.split(' ').collect::<Vec<_>>()[..] else {
+                panic!()
+            };
+            let routes = &tables.listener(&"a/b".parse().unwrap(), (80, false), host).unwrap().routes;
+            let found =
+                routes.find(&RoutedRequest { method, host, path, query }, |_| Some(user.as_bytes().into()));
+            assert_eq!(found.map_or("", |entry| &entry.name["HTTPRoute/a/".len()..]), expected, "{request}");
+        }
+        assert!(RouteMatch::pattern("a)|(b").is_err());
+    }
+}

@@ -1,0 +1,106 @@
+//! The endpoints of Gateways. They are those of pods, but the agent creates them, in the namespace of the proxy.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+
+use anyhow::Context as _;
+use landbridge_agent_mesh::Mesh;
+use landbridge_kvstore_schema::NamespacedName;
+use tokio::task::block_in_place;
+
+use super::record::{Activation, Attachment, EndpointRecord};
+use super::{Endpoints, NewEndpoint};
+use crate::datapath::writer::DatapathWriter;
+use crate::host::proxy_namespace::GatewayInterface;
+
+/// No container has this name for an interface, and no CNI for a network: both have a `/`.
+const MARK: &str = "landbridge/gateway";
+
+impl EndpointRecord {
+    /// The Gateway that it belongs to, if any.
+    fn gateway(&self) -> Option<NamespacedName> {
+        (self.attachment.interface == MARK).then(|| self.attachment.container_id.parse().ok())?
+    }
+
+    fn gateway_interface<'a>(&'a self, addresses: &'a [IpAddr]) -> GatewayInterface<'a> {
+        let (endpoint, host_interface, host_mac) =
+            (self.id, &self.host_interface, self.attachment.host_mac());
+        GatewayInterface { endpoint, addresses, host_interface, host_mac }
+    }
+}
+
+impl Endpoints {
+    /// Returns the addresses of the Gateways that are in the maps.
+    pub(crate) fn gateways(&self, datapath: &DatapathWriter) -> BTreeMap<NamespacedName, Vec<IpAddr>> {
+        let all = self.iter().filter_map(|record| Some((record.gateway()?, record)));
+        let working = all.filter(|(_, record)| self.is_in_maps(&record.attachment, datapath) == Some(true));
+        working.map(|(name, record)| (name, record.addresses(self.network()))).collect()
+    }
+
+    /// Deletes the endpoints of all Gateways that `is_kept` refuses.
+    ///
+    /// # Errors
+    /// If the kernel refuses a step.
+    pub(crate) async fn retain_gateways(
+        &mut self,
+        is_kept: impl Fn(&NamespacedName) -> bool,
+        namespace: Option<&OwnedFd>,
+        datapath: &mut DatapathWriter,
+    ) -> anyhow::Result<()> {
+        let unwanted = self.iter().filter(|record| record.gateway().is_some_and(|name| !is_kept(&name)));
+        for record in unwanted.cloned().collect::<Vec<_>>() {
+            if let Some(namespace) = namespace {
+                block_in_place(|| {
+                    record.gateway_interface(&record.addresses(self.network())).remove_from(namespace)
+                })?;
+            }
+            self.delete(&record.attachment, datapath).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives each Gateway of the mesh an endpoint as soon as it has an identity, and deletes the others.
+    ///
+    /// # Errors
+    /// If the kernel refuses a step, or no address is free.
+    pub(crate) async fn follow_gateways(
+        &mut self,
+        mesh: &Mesh,
+        namespace: &OwnedFd,
+        datapath: &mut DatapathWriter,
+    ) -> anyhow::Result<()> {
+        // They must not keep the node from getting its new pod CIDR.
+        let can_serve = self.network().cidr().is_some() && self.next_cidr.is_none();
+        self.retain_gateways(
+            |name| can_serve && mesh.routing().gateways.contains_key(name),
+            Some(namespace),
+            datapath,
+        )
+        .await?;
+        for (name, pod) in mesh.gateway_pods().filter(|_| can_serve) {
+            let attachment = Attachment { container_id: name.to_string(), interface: MARK.to_owned() };
+            let Some(published) = mesh.pod(&pod).filter(|_| !self.interfaces.contains_key(&attachment))
+            else {
+                continue;
+            };
+            let failed = || format!("Gateway {name} has no endpoint on this node");
+            let new = NewEndpoint { attachment: attachment.clone(), pod, uid: String::new(), chained: None };
+            let allocation = self.allocate(new, published, datapath).with_context(failed)?;
+            let interface =
+                self.table.get(&attachment).with_context(failed)?.gateway_interface(&allocation.addresses);
+            let activation = Activation {
+                pod_mac: interface
+                    .create(&self.netlink, namespace, allocation.mtu)
+                    .await
+                    .with_context(failed)?,
+                host_mac: interface.host_mac,
+                network_namespace: String::new(),
+                is_rate_limited: false,
+                network: MARK.to_owned(),
+            };
+            self.activate(&attachment, activation, datapath).await.with_context(failed)?;
+        }
+        Ok(())
+    }
+}

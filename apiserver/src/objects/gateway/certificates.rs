@@ -1,0 +1,79 @@
+//! The certificates in Secrets and ConfigMaps. Nothing else of these objects is kept, and no error quotes their data.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use landbridge_kvstore_schema::{Certificates, NamespacedName};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use rustls::{Error, InconsistentKeys, RootCertStore};
+use serde_json::Value;
+
+use crate::objects::fields::{FieldError, FieldPath, Warnings, namespaced_name};
+use crate::objects::policy::parse;
+
+/// Room for all public CAs.
+const MAX_BYTES: usize = 512 << 10;
+
+/// A Secret or a ConfigMap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateSource {
+    pub name: NamespacedName,
+    /// The error ends a sentence about the object. It matters only if something refers to it.
+    pub(super) content: Result<Certificates, &'static str>,
+}
+
+impl CertificateSource {
+    /// # Errors
+    /// [`FieldError`] if its name is invalid.
+    pub fn from_secret(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
+        Ok(Self { name: name(object)?, content: key_pair(object) })
+    }
+
+    /// # Errors
+    /// Likewise.
+    pub fn from_config_map(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
+        Ok(Self { name: name(object)?, content: authorities(object) })
+    }
+}
+
+fn name(object: &Value) -> Result<NamespacedName, FieldError> {
+    namespaced_name(&parse::<ObjectMeta>(&FieldPath::of(&["metadata"]), &object["metadata"])?)
+}
+
+fn chain(text: &str) -> Option<Vec<CertificateDer<'static>>> {
+    let all = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>().ok();
+    all.filter(|all| !all.is_empty() && text.len() <= MAX_BYTES)
+}
+
+fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
+    let text = |key: &str| {
+        let encoded = || secret["data"][key].as_str().map(|text| text.replace(['\n', '\r'], ""));
+        let decoded = || String::from_utf8(BASE64_STANDARD.decode(encoded()?).ok()?).ok();
+        secret["stringData"][key].as_str().map(str::to_owned).or_else(decoded).unwrap_or_default()
+    };
+    let found = Certificates { chain: text("tls.crt"), key: text("tls.key") };
+    let chain =
+        chain(&found.chain).ok_or("has no certificate as PEM in tls.crt, or more than 512 KiB of them")?;
+    let key =
+        PrivateKeyDer::from_pem_slice(found.key.as_bytes()).ok().filter(|_| found.key.len() <= MAX_BYTES / 8);
+    let key = key.ok_or("has no unencrypted private key as PEM in tls.key")?;
+    match CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()) {
+        Ok(_) => Ok(found),
+        Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
+            Err("has a tls.key that does not belong to its first certificate")
+        }
+        Err(Error::InvalidCertificate(_)) => {
+            Err("has an invalid certificate in tls.crt; use X.509 version 3")
+        }
+        Err(_) => Err("has an unsupported tls.key; use RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"),
+    }
+}
+
+fn authorities(config_map: &Value) -> Result<Certificates, &'static str> {
+    let text = config_map["data"]["ca.crt"].as_str().unwrap_or_default();
+    let (usable, _) = RootCertStore::empty().add_parsable_certificates(chain(text).unwrap_or_default());
+    let found = || Certificates { chain: text.to_owned(), key: String::new() };
+    (usable > 0).then(found).ok_or("has no certificate as PEM in ca.crt, or more than 512 KiB of them")
+}

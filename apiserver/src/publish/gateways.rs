@@ -1,0 +1,134 @@
+//! Adds what Gateways and routes need to the objects: Services, a pod on each node, and balancing per request. Pure.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use landbridge_kvstore_schema::{NamespacedName, NodeGateways, RequestBalancing};
+use serde_json::Value;
+
+use super::ClusterFacts;
+use crate::objects::addresses::Ipam;
+use crate::objects::gateway::{DEFAULT_CLASS, Plan, SERVICE_LABEL, Status};
+use crate::objects::{Node, Objects, Pod, Service};
+
+/// Tenants can cause any number of them.
+const MAX_PROBLEMS: usize = 20;
+
+/// The plan is computed again only if its inputs have changed.
+#[derive(Default)]
+pub(super) struct Gateways {
+    inputs: Objects,
+    plan: Arc<Plan>,
+}
+
+/// What the Kubernetes API should have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GatewayObjects {
+    pub plan: Arc<Plan>,
+    /// Those of Gateways. The plan has the others.
+    pub statuses: Vec<Status>,
+    /// Each with its manifest, and with what it is now. One without a manifest is deleted.
+    pub services: BTreeMap<NamespacedName, (Option<Value>, Option<Arc<Service>>)>,
+    pub lacks_class: bool,
+}
+
+impl Gateways {
+    /// Call it before the objects get their addresses.
+    pub(super) fn add_services(&mut self, objects: &mut Objects, facts: &ClusterFacts) {
+        if !Plan::is_same_for(&self.inputs, objects) {
+            self.plan =
+                Arc::new(Plan::new(objects, !matches!(facts.cidrs.ipam, Ipam::Chained | Ipam::Migration)));
+        }
+        self.inputs = objects.clone();
+        for (name, routed) in &self.plan.routed_ports {
+            let Some(service) = objects.services.get_mut(name).map(Arc::make_mut) else { continue };
+            let opaque_ports = service.ports.iter().map(|port| port.port.get()).collect();
+            let settings = service
+                .balance
+                .per_request
+                .get_or_insert(Box::new(RequestBalancing { opaque_ports, ..RequestBalancing::default() }));
+            settings.opaque_ports.retain(|port| !routed.contains(port));
+        }
+        for gateway in self.plan.gateways.values().filter(|_| !objects.has_control_plane) {
+            let Some(name) = gateway.service_name().filter(|name| !objects.services.contains_key(name))
+            else {
+                continue;
+            };
+            let read = serde_json::from_value(gateway.service())
+                .ok()
+                .and_then(|one| Service::from_kubernetes(one, &mut Vec::new()).ok()?);
+            objects.services.extend(read.map(|service| (name, Arc::new(service))));
+        }
+    }
+
+    /// Call it afterwards, so that no other Service selects the pods. `reports` are by key.
+    pub(super) fn add_pods(
+        &self,
+        objects: &mut Objects,
+        reports: &BTreeMap<String, NodeGateways>,
+    ) -> GatewayObjects {
+        let (mut statuses, mut services) = (Vec::new(), BTreeMap::new());
+        let nodes = objects.nodes.values().take_while(|_| !self.plan.gateways.is_empty());
+        let nodes: Vec<_> = nodes
+            .map(|node| (Arc::clone(node), reports.get(&NodeGateways::key(&node.name).to_string())))
+            .collect();
+        for (name, gateway) in &self.plan.gateways {
+            let Some(service_name) = gateway.service_name() else {
+                statuses.push(gateway.status(None, false));
+                continue;
+            };
+            let pods = nodes.iter().filter_map(|(node, report)| {
+                let addresses = report.iter().filter_map(|report| report.addresses.get(name)).flatten();
+                // A node must not give its Gateway the address of another one.
+                let addresses: Vec<_> =
+                    addresses.copied().filter(|address| has_for_pods(node, *address)).take(2).collect();
+                gateway
+                    .pod(&node.name, &addresses, report.is_some_and(|report| report.is_ready))
+                    .map(Arc::new)
+            });
+            let (pods, service): (Vec<Arc<Pod>>, _) =
+                (pods.collect(), objects.services.get(&service_name).cloned());
+            statuses.push(gateway.status(service.as_deref(), pods.iter().any(|pod| pod.readiness.ready)));
+            if service.as_ref().is_none_or(|service| gateway.owns(service)) {
+                objects.endpoint_slices.insert(service_name.clone(), Arc::new(gateway.slice(&pods)));
+                services.insert(service_name, (Some(gateway.service()), service));
+            }
+            objects.pods.extend(pods.into_iter().map(|pod| (pod.name.clone(), pod)));
+        }
+        let classes = &objects.gateway_classes;
+        // Kubernetes deletes that of a deleted Gateway by itself.
+        for (name, service) in objects.services.iter().take_while(|_| !objects.gateways.is_empty()) {
+            if service.labels.contains_key(SERVICE_LABEL)
+                && name.name.as_str().starts_with(crate::objects::gateway::SERVICE_PREFIX)
+            {
+                services.entry(name.clone()).or_insert_with(|| (None, Some(Arc::clone(service))));
+            }
+        }
+        let lacks_class = !classes.keys().any(|name| name.as_str() == DEFAULT_CLASS);
+        GatewayObjects { plan: Arc::clone(&self.plan), statuses, services, lacks_class }
+    }
+}
+
+impl GatewayObjects {
+    /// Returns what is wrong, one sentence each.
+    pub(super) fn problems(&self) -> Vec<String> {
+        let of_gateways: Vec<_> = self.statuses.iter().flat_map(Status::problems).collect();
+        let more = (of_gateways.len() + self.plan.problems.len()).saturating_sub(MAX_PROBLEMS);
+        let first = of_gateways.iter().chain(&self.plan.problems).take(MAX_PROBLEMS).cloned();
+        first.chain((more > 0).then(|| format!("Gateways and routes have {more} more problems"))).collect()
+    }
+}
+
+fn has_for_pods(node: &Node, address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(ip) => {
+            node.pod_cidr.is_some_and(|cidr| cidr.contains(ip))
+                && ![node.router(), node.health()].contains(&Some(ip))
+        }
+        IpAddr::V6(ip) => {
+            node.pod_cidr6.is_some_and(|cidr| cidr.contains(ip))
+                && ![node.router6(), node.health6()].contains(&Some(ip))
+        }
+    }
+}

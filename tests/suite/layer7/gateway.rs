@@ -1,0 +1,300 @@
+//! Gateways from manifests, as their clients see them. `cargo xtask soak gateway` tests the details of the API.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::thread;
+use std::time::Duration;
+
+use landbridge_demo::Outage;
+use landbridge_demo::layer7::{Client, policy_with, start_successor};
+use landbridge_lab::{Flags, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use super::{PORT, Scene, http};
+
+/// A client outside of the mesh.
+const OUTSIDE: &str = "wan";
+
+/// The Gateway, with IPv4 and IPv6.
+fn gateway(port: u16) -> [SocketAddr; 2] {
+    ["172.30.1.239", "fd30:1::ef"].map(|address| SocketAddr::new(address.parse().unwrap(), port))
+}
+
+fn object(kind: &str, name: &str, spec: &Value) -> String {
+    let version = if kind == "Service" { "v1" } else { "gateway.networking.k8s.io/v1" };
+    let metadata =
+        json!({"name": name, "namespace": "shop", "annotations": {"service.cilium.io/global": "true"}});
+    json!({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec}).to_string()
+}
+
+fn route(kind: &str, listener: &str, mut rule: Value) -> String {
+    rule["backendRefs"] = json!([{"name": "mirror", "port": PORT}]);
+    object(
+        kind,
+        listener,
+        &json!({"parentRefs": [{"name": "door", "sectionName": listener}], "rules": [rule]}),
+    )
+}
+
+impl Scene {
+    /// Declares a Gateway in cluster a, with a route from port 80 to the global service `mirror`, and waits for it.
+    fn open_gateway(&self, more_listeners: &[Value]) {
+        let ports = ["TCP", "UDP"]
+            .map(|protocol| json!({"name": protocol.to_lowercase(), "port": PORT, "protocol": protocol}));
+        for cluster in [&self.mesh.a, &self.mesh.b] {
+            cluster
+                .apply(
+                    "mirror.yaml",
+                    &object("Service", "mirror", &json!({"selector": {"app": "web"}, "ports": ports})),
+                )
+                .unwrap();
+        }
+        let listeners = [&[json!({"name": "http", "port": 80, "protocol": "HTTP"})], more_listeners].concat();
+        let spec = json!({"gatewayClassName": "landbridge", "addresses": gateway(0).map(|at| json!({"value": at.ip()})), "listeners": listeners});
+        let rewrite = json!({"type": "URLRewrite", "urlRewrite": {"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": "/"}}});
+        let route = route(
+            "HTTPRoute",
+            "http",
+            json!({"matches": [{"path": {"value": "/shop"}}], "filters": [rewrite]}),
+        );
+        self.mesh
+            .a
+            .apply("gateway.yaml", &[object("Gateway", "door", &spec), route].join("\n---\n"))
+            .unwrap();
+        for to in gateway(80) {
+            self.wait_for(OUTSIDE, to, "GET /shop", 200);
+        }
+    }
+
+    /// Waits until the Gateway of node a1 has sent a request to a cluster.
+    #[track_caller]
+    fn wait_for_backends(&self, cluster: &str) {
+        let count = |metrics: String| {
+            metrics.contains(&format!("destination_cluster=\"{cluster}\",destination_namespace=\"shop\",destination_workload=\"web\""))
+        };
+        wait_until(&format!("requests of the Gateway to cluster {cluster}"), || {
+            self.status("client-a1", gateway(80)[0], "GET /shop") == 200 && count(self.metrics("a1"))
+        });
+    }
+}
+
+pub(super) fn requests_reach_both_clusters(scene: &Scene) {
+    scene.open_gateway(&[]);
+    for to in gateway(80) {
+        let mut client = scene.connect(OUTSIDE, to);
+        let own = client.0.get_ref().local_addr().unwrap().ip();
+        let sent = format!(
+            "GET /a?b HTTP/1.1\r\nHost: web\r\nx-forwarded-for: {own}\r\nx-forwarded-proto: http\r\n\r\n"
+        );
+        assert_eq!(client.ask("GET /shop/x/../a?b").unwrap().body, sent);
+        assert_eq!(
+            ["GET /shop/../admin", "GET /shopping"].map(|request| client.ask(request).unwrap().status()),
+            [404; 2]
+        );
+    }
+    scene.wait_for_backends("b");
+    let answer =
+        scene.expect("why a/shop/client-a1 shop/landbridge-gateway-door:80 --http GET+/shop", "can connect");
+    let hops = [
+        "shop/door.gateway.a1",
+        "HTTPRoute shop/http of Gateway shop/door leads to service shop/mirror:9000",
+        "b/shop/web-b1",
+    ];
+    assert!(hops.iter().all(|hop| answer.contains(hop)), "{answer}");
+    scene.mesh.a.apply("gateway.yaml", &object("Service", "gone", &json!({"ports": [{"port": 1}]}))).unwrap();
+    wait_until("the Gateway to leave its node", || {
+        let names = scene.expect("bpf ipcache list a/a1", "client-a1");
+        if names.contains("door.gateway") { Err(names) } else { Ok(()) }
+    });
+}
+
+#[test]
+fn policies_see_the_identity_of_a_gateway() {
+    let Some(scene) = Scene::start("gwpolicy", Flags::default(), "") else { return };
+    scene.open_gateway(&[]);
+    let [to, _] = gateway(80);
+    let statuses = |from: &str, request: &str, expected: u16| {
+        wait_until(&format!("only {expected} for {request} from {from}"), || {
+            let found: BTreeSet<_> = (0..8).map(|_| scene.status(from, to, request)).collect();
+            if found == [expected].into() { Ok(()) } else { Err(format!("{found:?}")) }
+        });
+    };
+    let rule = json!([{"fromEntities": ["ingress"], "toPorts": http(&json!([{"path": "/public"}]))}]);
+    for cluster in [&scene.mesh.a, &scene.mesh.b] {
+        cluster.apply("ingress.yaml", &policy_with("web", "ingress", &rule)).unwrap();
+    }
+    statuses(OUTSIDE, "GET /shop/admin", 403);
+    statuses(OUTSIDE, "GET /shop/public", 200);
+    assert_eq!(scene.status("client-a1", scene.at("web-b1"), "GET /public"), 0, "other pods are no Gateways");
+    let answer = scene.expect(
+        "why a/shop/client-a1 shop/landbridge-gateway-door:80 --http GET+/shop/admin",
+        "cannot connect",
+    );
+    assert!(answer.contains("no rule allows GET /admin"), "{answer}");
+
+    // Its own rules, for both directions.
+    let of_gateway = |direction, rules: &Value| {
+        policy_with("door", direction, rules).replace("\"app\"", "\"gateway.networking.k8s.io/gateway-name\"")
+    };
+    let egress = json!([{"toEntities": ["all"], "toPorts": http(&json!([{"method": "GET"}]))}]);
+    scene.mesh.a.apply("egress.yaml", &of_gateway("egress", &egress)).unwrap();
+    statuses(OUTSIDE, "POST /shop/public", 403);
+    statuses(OUTSIDE, "GET /shop/public", 200);
+    let of_shop =
+        json!([{"ports": [{"port": "80"}], "rules": {"http": [{"method": "GET", "path": "/shop/.*"}]}}]);
+    scene
+        .mesh
+        .a
+        .apply("door.yaml", &of_gateway("ingress", &json!([{"fromEntities": ["world"], "toPorts": of_shop}])))
+        .unwrap();
+    statuses(OUTSIDE, "GET /other", 403);
+    statuses(OUTSIDE, "GET /shop/public", 200);
+    assert_eq!(scene.status("client-a1", to, "GET /shop/public"), 0);
+}
+
+#[test]
+fn tls_tcp_and_udp_follow_their_routes() {
+    let Some(scene) = Scene::start("gwtls", Flags::default(), "") else { return };
+    let apply_secret = |key: Option<&str>| {
+        let pair = rcgen::generate_simple_self_signed(["shop.example".to_owned()]).unwrap();
+        let data = json!({"tls.crt": pair.cert.pem(), "tls.key": key.map_or(pair.signing_key.serialize_pem(), str::to_owned)});
+        let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "tls", "namespace": "shop"}, "stringData": data});
+        scene.mesh.a.apply("secret.yaml", &secret.to_string()).unwrap();
+        let file = scene.mesh.lab.data().join("ca.crt");
+        std::fs::write(&file, pair.cert.pem()).unwrap();
+        file
+    };
+    let routes = [("HTTPRoute", "https"), ("TCPRoute", "tcp"), ("UDPRoute", "udp")]
+        .map(|(kind, name)| route(kind, name, json!({})));
+    scene.mesh.a.apply("routes.yaml", &routes.join("\n---\n")).unwrap();
+    apply_secret(Some("not-a-key-1234"));
+    scene.open_gateway(&[
+        json!({"name": "https", "port": 443, "protocol": "HTTPS", "hostname": "shop.example", "tls": {"certificateRefs": [{"name": "tls"}]}}),
+        json!({"name": "tcp", "port": 53, "protocol": "TCP"}),
+        json!({"name": "udp", "port": 53, "protocol": "UDP"}),
+    ]);
+    let status = scene.expect(
+        "status a",
+        "Gateway shop/door, listener https: Secret shop/tls has no unencrypted private key",
+    );
+    assert!(!status.contains("1234"), "{status}");
+    // The second one replaces the first.
+    for version in ["--http1.1", "--http2"] {
+        let (ca, resolve) = (apply_secret(None), format!("shop.example:443:{}", gateway(0)[0].ip()));
+        wait_until("a response with TLS", || {
+            let mut curl = scene.host(OUTSIDE).command("curl").unwrap();
+            curl.args([
+                "-sS",
+                "-m",
+                "5",
+                version,
+                "--noproxy",
+                "*",
+                "--resolve",
+                &resolve,
+                "https://shop.example/a",
+                "--cacert",
+            ])
+            .arg(&ca);
+            let output = curl.output().unwrap();
+            if String::from_utf8_lossy(&output.stdout).contains("x-forwarded-proto: https") {
+                Ok(())
+            } else {
+                Err(format!("{output:?}"))
+            }
+        });
+    }
+    let servers = ["web-a1", "web-a2", "web-b1", "web-b2"].map(|pod| {
+        let server =
+            scene.host(pod).inside(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT))).unwrap().unwrap();
+        server.set_nonblocking(true).unwrap();
+        server
+    });
+    for to in gateway(53) {
+        assert_eq!(
+            scene.connect(OUTSIDE, to).ask("GET /x").unwrap().body,
+            "GET /x HTTP/1.1\r\nHost: web\r\n\r\n"
+        );
+        let client =
+            scene.host(OUTSIDE).inside(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))).unwrap().unwrap();
+        client.connect(to).and_then(|()| client.set_read_timeout(Some(Duration::from_millis(100)))).unwrap();
+        wait_until("a datagram to come back", || {
+            let mut buffer = [0; 8];
+            for (server, (len, from)) in
+                servers.iter().filter_map(|server| Some((server, server.recv_from(&mut [0; 8]).ok()?)))
+            {
+                server.send_to(&b"pong"[..len], from).unwrap();
+            }
+            client
+                .send(b"ping")
+                .and_then(|_| client.recv(&mut buffer))
+                .is_ok_and(|len| buffer[..len] == *b"pong")
+        });
+    }
+}
+
+#[test]
+fn a_gateway_outlives_agent_proxy_and_a_cluster() {
+    let Some(mut scene) = Scene::start("gwfaults", Flags::default(), "") else { return };
+    scene.open_gateway(&[]);
+    scene.wait_for_backends("b");
+    let (node, [to, _]) = (scene.host("a1"), gateway(80));
+    let (is_done, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let ask = |from| {
+        while !is_done.load(Relaxed) {
+            let mut connection = Client::connect(&from, to).unwrap();
+            while !is_done.load(Relaxed) {
+                let response = connection.ask("GET /shop").unwrap();
+                assert_eq!(response.status(), 200, "{response:?}");
+                answered.fetch_add(1, Relaxed);
+                if response.header("connection") == Some("close") {
+                    break;
+                }
+            }
+        }
+    };
+    let successor = thread::scope(|scope| {
+        let clients =
+            [OUTSIDE, "client-a1"].map(|name| scene.host(name)).map(|from| scope.spawn(move || ask(from)));
+        let steps = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            let goes_on = || {
+                let before = answered.load(Relaxed);
+                wait_until("more answers", || answered.load(Relaxed) > before + 200);
+            };
+            for index in [0, 1] {
+                scene.mesh.a.restart_agent(index).unwrap();
+                goes_on();
+            }
+            scene.mesh.a.restart_apiserver().unwrap();
+            goes_on();
+            let (first, successor) =
+                (node.find_process("landbridge-proxy").unwrap(), start_successor(&node, None, &[]).unwrap());
+            wait_until("the first proxy to end", || !node.processes().contains(&first));
+            goes_on();
+            Outage::DeadCluster.begin(&scene.mesh).unwrap();
+            goes_on();
+            successor
+        }));
+        is_done.store(true, Relaxed);
+        for client in clients {
+            client.join().unwrap();
+        }
+        steps.unwrap()
+    });
+
+    // Both end, so that the next agent creates a new namespace.
+    for pid in [node.find_process("landbridge-agent").unwrap(), successor.id()] {
+        kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), Signal::KILL).unwrap();
+    }
+    scene.mesh.a.restart_agent(0).unwrap();
+    wait_until("the Gateway of the node", || {
+        let response =
+            Client::connect(&scene.host("client-a1"), to).and_then(|mut client| client.ask("GET /shop"));
+        response.is_ok_and(|response| {
+            response.status() == 200
+                && response.header("client").is_some_and(|own| own.starts_with("10.1.1."))
+        })
+    });
+}
