@@ -19,7 +19,7 @@ pub(crate) struct Args {
     /// Duration of the random scenarios
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), required_unless_present = "rest")]
     minutes: Option<u32>,
-    /// `upgrade`, `kubernetes`, `mcs`, `cilium` or `etcd` with its options, or more options of the scenarios, such as --seed 7
+    /// `upgrade`, `kubernetes`, `mcs`, `gateway`, `cilium` or `etcd` with its options, or more options of the scenarios, such as --seed 7
     #[arg(value_name = "ARGS", trailing_var_arg = true, allow_hyphen_values = true)]
     rest: Vec<OsString>,
 }
@@ -38,6 +38,9 @@ Examples:
   # Run the conformance suite of the MCS API on two real clusters
   cargo xtask soak mcs
 
+  # Run the conformance suite of the Gateway API
+  cargo xtask soak gateway
+
   # Connect to a real Cilium cluster, and replace Cilium at the end
   cargo xtask soak cilium
 
@@ -54,6 +57,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     let extras: &[Extra] = match args.rest.first().and_then(|first| first.to_str()) {
         Some("kubernetes") => &setup::KUBERNETES_TESTS,
         Some("mcs") => &[Extra::Kubernetes, Extra::Programs(&setup::MCS_TESTS)],
+        Some("gateway") => &[Extra::Kubernetes, Extra::Programs(&setup::GATEWAY_TESTS)],
         Some("cilium") => &setup::CILIUM_CLUSTER,
         _ => &[],
     };

@@ -1,4 +1,4 @@
-// CoreDNS with the plugins that a cluster's DNS and Kubernetes' own tests need.
+// CoreDNS with the plugins that a cluster's DNS, and the tests of Kubernetes and of the Gateway API need.
 package main
 
 import (
@@ -12,10 +12,11 @@ import (
 	_ "github.com/coredns/coredns/plugin/kubernetes"
 	_ "github.com/coredns/coredns/plugin/log"
 	_ "github.com/coredns/coredns/plugin/ready"
+	_ "github.com/coredns/coredns/plugin/whoami"
 )
 
 func main() {
 	// The order in which plugins handle a request.
-	dnsserver.Directives = []string{"health", "ready", "errors", "log", "cache", "hosts", "kubernetes", "forward"}
+	dnsserver.Directives = []string{"health", "ready", "errors", "log", "cache", "hosts", "kubernetes", "forward", "whoami"}
 	coremain.Run()
 }

@@ -3,6 +3,7 @@
 mod cilium;
 mod control_plane;
 mod flow_clients;
+mod gateway;
 mod kubernetes;
 mod kvstore_differential;
 mod kvstore_faults;
@@ -42,6 +43,7 @@ struct Args {
 enum Command {
     Kubernetes(kubernetes::Args),
     Mcs(mcs::Args),
+    Gateway(gateway::Args),
     Cilium(cilium::Args),
     Upgrade(upgrade::Args),
 }
@@ -66,6 +68,7 @@ fn main() -> ExitCode {
     let outcome = match &args.command {
         Some(Command::Kubernetes(args)) => kubernetes::run(args),
         Some(Command::Mcs(args)) => mcs::run(args),
+        Some(Command::Gateway(args)) => gateway::run(args),
         Some(Command::Cilium(args)) => cilium::run(args),
         Some(Command::Upgrade(args)) => upgrade::run(args),
         None => run(&args),

@@ -60,6 +60,15 @@ pub(crate) const MCS_TESTS: GoModule = GoModule {
     ..PLAIN
 };
 
+pub(crate) const GATEWAY_TESTS: GoModule = GoModule {
+    folder: "gateway",
+    name: "the conformance suite of the Gateway API",
+    packages: &[".", "./client", "tool"],
+    minutes: 4,
+    source: Some("sigs.k8s.io/gateway-api"),
+    ..PLAIN
+};
+
 pub(crate) const ETCD: GoModule = GoModule {
     folder: "etcd",
     name: "etcd 3.7",
