@@ -74,6 +74,35 @@ spec:
       port: 80
       targetPort: http
 ---
+# The way in from outside: clusterctl demo exec wan -- curl 172.30.$NUMBER.239/cart
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata:
+  name: door
+  namespace: shop
+spec:
+  gatewayClassName: landbridge
+  addresses:
+    - value: 172.30.$NUMBER.239
+  listeners:
+    - {name: http, protocol: HTTP, port: 80}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata:
+  name: shop
+  namespace: shop
+spec:
+  parentRefs:
+    - name: door
+  rules:
+    - matches:
+        - path: {value: /cart}
+      backendRefs:
+        - {name: cart, port: 80}
+    - backendRefs:
+        - {name: web, port: 80}
+---
 # Only cart, in both clusters, may connect to db.
 apiVersion: cilium.io/v2
 kind: CiliumNetworkPolicy
