@@ -31,7 +31,7 @@ async fn run(seed: u64, kinds: &[plan::Kind], environment: impl Environment) -> 
     let mut processes = Processes::start(environment);
     let load = Load::start(seed, &processes.addresses);
     for phase in plan::phases(seed, kinds) {
-        load.goes_on(phase.after).await?;
+        load.goes_on(phase.after).await.map_err(|error| error + &processes.describe())?;
         processes.strike(phase.fault, &load.recorder).await.map_err(|error| format!("{phase:?}: {error}"))?;
         tokio::time::sleep(phase.lasts).await;
         processes.mend();
