@@ -70,7 +70,9 @@ pub use policy::{
 };
 pub use prefilter::Prefilter;
 pub use problem::{ApplyError, Problem};
-pub use routing::{RouteEntry, RouteTable, RouteTables, RoutedListener, RoutedRequest, Routing};
+pub use routing::{
+    RouteEntry, RouteTable, RouteTables, RoutedListener, RoutedRequest, Routing, changed_path,
+};
 pub use services::drains::DrainedBackend;
 pub use services::dsr::DsrSettings;
 pub use services::outliers::{BackendResults, CalledService, Outliers};

@@ -16,8 +16,8 @@ use std::sync::{Arc, OnceLock};
 
 use landbridge_kvstore_schema::{
     BackendPort, Certificates, Gateway, LandbridgeRecord, Listener, ListenerProtocol, MatchKind,
-    NamespacedName, ObjectName, RecordError, Route, RouteMatch, RouteParent, RouteRule, RoutingKey,
-    ValueMatch,
+    NamespacedName, ObjectName, PathChange, RecordError, Route, RouteMatch, RouteParent, RouteRule,
+    RoutingKey, ValueMatch,
 };
 use regex::bytes::Regex;
 use serde::{Deserialize, Serialize};
@@ -263,6 +263,19 @@ impl RouteTable {
             }
         }
     }
+}
+
+/// Returns the path after a rewrite or a redirect. `prefix` is the path of the match.
+pub fn changed_path(path: &str, change: Option<&PathChange>, prefix: &str) -> String {
+    let changed = match change {
+        None => path.to_owned(),
+        Some(PathChange::ReplaceFullPath { replace_full_path }) => replace_full_path.clone(),
+        Some(PathChange::ReplacePrefixMatch { replace_prefix_match }) => {
+            let rest = path.strip_prefix(prefix.trim_end_matches('/')).unwrap_or_default();
+            [replace_prefix_match.trim_end_matches('/'), rest].concat()
+        }
+    };
+    if changed.is_empty() { "/".to_owned() } else { changed }
 }
 
 impl RouteEntry {

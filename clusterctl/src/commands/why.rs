@@ -174,7 +174,7 @@ impl Why {
             // The routes decide, and not the backends of the service.
             (answer.steps, answer.ways) = Default::default();
         }
-        for NextHop { step, gateway, service, port } in next_hops {
+        for NextHop { step, gateway, service, port, http } in next_hops {
             let mut hop =
                 Answer::new(if gateway.is_empty() { &self.from } else { &gateway }, &service, protocol);
             hop.steps.extend(step.map(|step| NodeStep { node: format!("{client}/{node}"), step }));
@@ -182,7 +182,8 @@ impl Why {
                 let pod = if gateway.is_empty() { request.pod.clone() } else { gateway };
                 let destination =
                     Some(Destination { kind: Some(Kind::Service(service)), ..Destination::default() });
-                let request = DepartRequest { node: node.clone(), pod, destination, port, ..request.clone() };
+                let request =
+                    DepartRequest { node: node.clone(), pod, destination, port, http, ..request.clone() };
                 depart(clusters, &client, request, &mut hop).await?;
             }
             hop.follow_arrivals(clusters).await;

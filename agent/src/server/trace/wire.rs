@@ -98,7 +98,13 @@ fn next_hop(hop: &NextHop) -> api::NextHop {
     let (service, port) =
         hop.backend.as_ref().map(|to| (to.service.to_string(), to.port.into())).unwrap_or_default();
     let gateway = hop.gateway.as_ref().map(ToString::to_string).unwrap_or_default();
-    api::NextHop { step: Some(step(&hop.step)), gateway, service, port }
+    api::NextHop {
+        step: Some(step(&hop.step)),
+        gateway,
+        service,
+        port,
+        http: hop.request.clone().unwrap_or_default(),
+    }
 }
 
 fn way(way: &Way) -> api::Way {

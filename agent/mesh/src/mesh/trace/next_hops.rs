@@ -6,7 +6,7 @@ use landbridge_bpf_verdict::packet::protocol::UDP;
 use landbridge_kvstore_schema::{BackendPort, Gateway, ListenerProtocol, NamespacedName};
 
 use super::{Destination, Question, Sender, Step, StepKind};
-use crate::{Mesh, Request, RequestTarget, RouteEntry, RouteTable, RouteTables, RoutedRequest};
+use crate::{Mesh, Request, RequestTarget, RouteEntry, RouteTable, RouteTables, RoutedRequest, changed_path};
 
 /// Number of backends of routes that are examined.
 const MAX_HOPS: usize = 8;
@@ -19,6 +19,8 @@ pub struct NextHop {
     pub gateway: Option<NamespacedName>,
     /// `None` if the traffic ends at the route.
     pub backend: Option<BackendPort>,
+    /// The request of the question as the backend gets it, such as `GET http://web/admin`.
+    pub request: Option<String>,
 }
 
 impl Mesh {
@@ -26,14 +28,14 @@ impl Mesh {
     pub(super) fn next_hops(&self, question: &Question) -> Vec<NextHop> {
         let Some(called) = self.called_port(question) else { return Vec::new() };
         let tables = RouteTables::new(&self.routing);
-        let (target, host) = match &question.request {
+        let (target, authority) = match &question.request {
             Some(Request::Http { method, host, target }) => (
                 RequestTarget::new(target).map(|target| (method, target.normal)),
                 host.clone().unwrap_or_default(),
             ),
             _ => (None, String::new()),
         };
-        let host = host.split(':').next().unwrap_or_default().to_ascii_lowercase();
+        let host = authority.split(':').next().unwrap_or_default().to_ascii_lowercase();
         let request = target.as_ref().map(|(method, target)| {
             let (path, query) = target.split_once('?').unwrap_or((target, ""));
             RoutedRequest { method, host: &host, path, query }
@@ -72,15 +74,15 @@ impl Mesh {
                 step: Step::failed(StepKind::Routing, None, text, advice),
                 gateway,
                 backend: None,
+                request: None,
             }];
         }
         let mut seen = BTreeSet::new();
-        let hops = entries.into_iter().flat_map(|entry| steps(entry, &owner, &advice));
-        let hops =
-            hops.filter(|(step, backend)| seen.insert(backend.clone().ok_or_else(|| step.text.clone())));
-        hops.take(MAX_HOPS)
-            .map(|(step, backend)| NextHop { step, gateway: gateway.clone(), backend })
-            .collect()
+        let hops = entries
+            .into_iter()
+            .flat_map(|entry| steps(entry, &owner, &advice, (request.as_ref(), &authority)));
+        let hops = hops.filter(|hop| seen.insert(hop.backend.clone().ok_or_else(|| hop.step.text.clone())));
+        hops.take(MAX_HOPS).map(|hop| NextHop { gateway: gateway.clone(), ..hop }).collect()
     }
 
     fn called_port(&self, question: &Question) -> Option<BackendPort> {
@@ -102,17 +104,38 @@ impl Mesh {
     }
 }
 
-fn steps(entry: &RouteEntry, owner: &str, advice: &str) -> Vec<(Step, Option<BackendPort>)> {
+/// `sent` is the request, and its `Host`.
+fn steps(
+    entry: &RouteEntry,
+    owner: &str,
+    advice: &str,
+    sent: (Option<&RoutedRequest<'_>>, &str),
+) -> Vec<NextHop> {
     let (rule, route) = (entry.rule(), format!("{} of {owner}", entry.name.replacen('/', " ", 1)));
+    let end = |step| NextHop { step, gateway: None, backend: None, request: None };
     let invalid =
-        || (Step::failed(StepKind::Routing, None, format!("{route} has an invalid backend"), advice), None);
+        || end(Step::failed(StepKind::Routing, None, format!("{route} has an invalid backend"), advice));
     if rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some()) {
-        return vec![(Step::passed(StepKind::Routing, format!("{route} redirects")), None)];
+        return vec![end(Step::passed(StepKind::Routing, format!("{route} redirects")))];
     }
+    let rewrite = rule.filters.as_ref().map(|filters| &filters.rewrite);
+    let request = sent.0.map(|RoutedRequest { method, path, query, .. }| {
+        let host = rewrite.and_then(|rewrite| rewrite.hostname.as_deref()).unwrap_or(sent.1);
+        let path = changed_path(
+            path,
+            rewrite.and_then(|rewrite| rewrite.path.as_ref()),
+            &entry.condition().path.value,
+        );
+        let (scheme, mark) =
+            (if host.is_empty() { "" } else { "http://" }, if query.is_empty() { "" } else { "?" });
+        format!("{method} {scheme}{host}{path}{mark}{query}")
+    });
     let of_backends = rule.backends.iter().map(|backend| match &backend.port {
-        Some(port) => {
-            (Step::passed(StepKind::Routing, format!("{route} leads to service {port}")), Some(port.clone()))
-        }
+        Some(port) => NextHop {
+            backend: Some(port.clone()),
+            request: request.clone(),
+            ..end(Step::passed(StepKind::Routing, format!("{route} leads to service {port}")))
+        },
         None => invalid(),
     });
     of_backends.chain(rule.backends.is_empty().then(invalid)).collect()

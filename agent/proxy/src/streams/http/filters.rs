@@ -13,6 +13,7 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode, Uri, Version};
+use landbridge_agent_mesh::changed_path;
 use landbridge_kvstore_schema::{Cors, Filters, Header, HeaderChanges, PathChange, Redirect};
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -86,15 +87,7 @@ fn redirect(to: &Redirect, request: &Parts, arrival: &Arrival<'_>) -> Option<Res
 
 /// Returns the changed path, with the query.
 fn target(uri: &Uri, change: Option<&PathChange>, prefix: &str) -> String {
-    let mut target = match change {
-        None => uri.path().to_owned(),
-        Some(PathChange::ReplaceFullPath { replace_full_path }) => replace_full_path.clone(),
-        Some(PathChange::ReplacePrefixMatch { replace_prefix_match }) => {
-            let rest = uri.path().strip_prefix(prefix.trim_end_matches('/')).unwrap_or_default();
-            [replace_prefix_match.trim_end_matches('/'), rest].concat()
-        }
-    };
-    target.extend(target.is_empty().then_some('/'));
+    let mut target = changed_path(uri.path(), change, prefix);
     target.extend(uri.query().into_iter().flat_map(|query| ["?", query]));
     target
 }
