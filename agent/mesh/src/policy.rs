@@ -187,7 +187,13 @@ impl Policies {
             let is_audited = pod.flags & Endpoint::AUDIT != 0;
             (
                 (*address).into(),
-                ProxiedPod { tag: pod.tag(), ingress: pod.ingress.0, egress: pod.egress.0, is_audited },
+                ProxiedPod {
+                    tag: pod.tag(),
+                    identity: pod.identity,
+                    ingress: pod.ingress.0,
+                    egress: pod.egress.0,
+                    is_audited,
+                },
             )
         });
         let pods = pods

@@ -105,6 +105,16 @@ impl Rules {
         found.unwrap_or_else(|| Access { allows_all: self.is_known, ..Access::default() })
     }
 
+    /// For a connection with the rules of its server: whether the maps have enforced rules of its client for it, too.
+    pub(crate) fn has_client_rules(&self, packet: &Intercepted) -> bool {
+        let in_maps = self.before.as_deref().filter(|_| !self.settings.are_in_maps).unwrap_or(self);
+        let server = in_maps.settings.rules.pods.get(&packet.server.ip());
+        let of_client = |server: &ProxiedPod| {
+            in_maps.find(&Intercepted { is_ingress: false, peer: server.identity, ..*packet }, &[])
+        };
+        server.and_then(of_client).is_some_and(|access| access.is_enforced())
+    }
+
     /// `None` if the pod has no rules for layer 7 at the port.
     fn find(&self, packet: &Intercepted, selectors: &[u32]) -> Option<Access> {
         let rules = &self.settings.rules;
@@ -257,6 +267,25 @@ pub(crate) mod tests {
         let announced = first.followed_by(settings(None, false));
         assert!([&first, &announced].iter().all(|rules| rules.for_backend(&packet(FRIEND)).is_enforced()));
         assert!(announced.followed_by(settings(None, true)).for_backend(&packet(FRIEND)).allows_all);
+    }
+
+    #[test]
+    fn rules_of_a_client_on_the_same_node_count_once_the_maps_have_them() {
+        let with_client = |are_in_maps| {
+            let mut settings = settings(Some(&json!({"http": [{}]})), are_in_maps);
+            let server = settings.rules.pods.values_mut().next().unwrap();
+            server.identity = FRIEND;
+            let client = ProxiedPod { ingress: 0, egress: 7, ..*server };
+            settings.rules.pods.insert(packet(0).client.ip(), client);
+            settings
+        };
+        let first = Rules::default().followed_by(settings(Some(&json!({"http": [{}]})), true));
+        let announced = first.followed_by(with_client(false));
+        let written = announced.followed_by(with_client(true));
+        assert_eq!(
+            [first, announced, written].map(|rules| rules.has_client_rules(&packet(FRIEND))),
+            [false, false, true]
+        );
     }
 
     #[test]

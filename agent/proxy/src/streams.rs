@@ -160,10 +160,17 @@ impl Streams {
 
     /// Hands a connection to the next worker.
     pub(crate) fn serve(&mut self, connection: Connection, stream: TcpStream) {
-        let stream = stream.into_std();
+        let (stream, packet, mut rules) = (stream.into_std(), connection.packet, self.rules.subscribe());
+        // The programs would send the packets for a client's first rule to this socket, too, which knows only the rules of the server.
+        let may_bypass = packet.is_ingress && !rules.borrow().has_client_rules(&packet);
         self.spawn(async move {
-            let Intercepted { client, server, .. } = connection.packet;
-            if let Err(error) = async { connection.serve(TcpStream::from_std(stream?)?).await }.await {
+            let Intercepted { client, server, .. } = packet;
+            let served = tokio::select! {
+                biased;
+                served = async { connection.serve(TcpStream::from_std(stream?)?).await } => served,
+                Ok(_) = rules.wait_for(|rules| rules.has_client_rules(&packet)), if may_bypass => Err(io::ErrorKind::PermissionDenied.into()),
+            };
+            if let Err(error) = served {
                 debug!(%error, %client, %server, "connection closed");
             }
         });

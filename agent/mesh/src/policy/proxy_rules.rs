@@ -37,6 +37,8 @@ pub struct ProxyRules {
 pub struct ProxiedPod {
     /// See [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag).
     pub tag: u16,
+    #[serde(default)]
+    pub identity: u32,
     /// IDs of its rule sets. One of them may have no rules for layer 7.
     pub ingress: u32,
     pub egress: u32,
