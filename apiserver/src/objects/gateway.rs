@@ -146,7 +146,18 @@ impl Plan {
         for (name, certificates) in references.into_used() {
             plan.add_record(&RoutingKey::Certificates(name), certificates);
         }
-        plan.problems = plan.statuses.iter().flat_map(Status::problems).collect();
+        // No other controller reads manifests.
+        let ignored = objects
+            .gateways
+            .values()
+            .filter(|one| !objects.has_control_plane && !plan.gateways.contains_key(&one.name));
+        let ignored = ignored.map(|one| {
+            format!(
+                "Gateway {} has the class {:.63}, which nothing serves; use {DEFAULT_CLASS}",
+                one.name, one.spec.gateway_class_name
+            )
+        });
+        plan.problems = ignored.chain(plan.statuses.iter().flat_map(Status::problems)).collect();
         plan
     }
 

@@ -160,7 +160,7 @@ fn tls_tcp_and_udp_follow_their_routes() {
     let apply_secret = |key: Option<&str>| {
         let pair = rcgen::generate_simple_self_signed(["shop.example".to_owned()]).unwrap();
         let data = json!({"tls.crt": pair.cert.pem(), "tls.key": key.map_or(pair.signing_key.serialize_pem(), str::to_owned)});
-        let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "tls", "namespace": "shop"}, "stringData": data});
+        let secret = json!({"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": {"name": "tls", "namespace": "shop"}, "stringData": data});
         scene.mesh.a.apply("secret.yaml", &secret.to_string()).unwrap();
         let file = scene.mesh.lab.data().join("ca.crt");
         std::fs::write(&file, pair.cert.pem()).unwrap();

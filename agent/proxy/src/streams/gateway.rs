@@ -87,6 +87,11 @@ pub(super) fn draw(rule: &RouteRule) -> Option<&RouteBackend> {
 
 pub(super) async fn serve(mut connection: Connection, mut client: TcpStream) -> io::Result<()> {
     let Some((directory, Parent::Gateway(at))) = &mut connection.routes else { return Ok(()) };
+    // A backend with its own address: one request would go round until all connections are taken.
+    if at.gateway.endpoint.addresses.contains(&connection.packet.client.ip()) {
+        reset(&client);
+        return Ok(());
+    }
     let any = directory
         .routes()
         .tables()

@@ -48,6 +48,10 @@ fn chain(text: &str) -> Option<Vec<CertificateDer<'static>>> {
 }
 
 fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
+    // Kubernetes shows the apiserver no others.
+    if secret["type"] != "kubernetes.io/tls" {
+        return Err("needs the type kubernetes.io/tls");
+    }
     let text = |key: &str| {
         let encoded = || secret["data"][key].as_str().map(|text| text.replace(['\n', '\r'], ""));
         let decoded = || String::from_utf8(BASE64_STANDARD.decode(encoded()?).ok()?).ok();

@@ -103,6 +103,12 @@ fn attach(
         ("" | "core", "Service") => {
             return Some(attach_to_service((kind, route), parent, name, objects).map(|one| vec![one]));
         }
+        (GROUP, "Service") => {
+            return Some(Err(Fault::new(
+                "NoMatchingParent",
+                format!("the parent Service {name} needs group: \"\""),
+            )));
+        }
         // No other controller reads manifests.
         (GROUP, "Gateway") if !objects.has_control_plane && !objects.gateways.contains_key(&name) => {
             return Some(Err(Fault::new("NoMatchingParent", format!("Gateway {name} does not exist"))));

@@ -117,7 +117,7 @@ fn other_namespaces_need_permission() {
 #[test]
 fn a_listener_set_takes_nothing_from_its_gateway() {
     let plan = plan(
-        "{kind: Secret, metadata: {name: tls, namespace: bank}, stringData: {tls.key: hidden}}
+        "{kind: Secret, type: kubernetes.io/tls, metadata: {name: tls, namespace: bank}, stringData: {tls.key: hidden}}
         {kind: ListenerSet, metadata: {name: s, namespace: bank}, spec: {parentRef: {name: door, namespace: shop}, listeners: [\
             {name: same, port: 80, protocol: HTTP, hostname: '*.shop.io'}, {name: tcp, port: 80, protocol: TCP}, \
             {name: tls, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: tls}]}}, {name: own, port: 80, protocol: HTTP}]}}",
@@ -154,4 +154,27 @@ fn a_status_is_written_once_and_keeps_the_entries_of_others() {
     assert_eq!(first["parents"][0]["conditions"][0]["reason"], "NoMatchingListenerHostname");
     assert_eq!(first["parents"][1], other);
     assert_eq!(with_status(&first).change("now"), None);
+}
+
+#[test]
+fn common_slips_are_named() {
+    for (objects, problem) in [
+        (
+            "{kind: Gateway, metadata: {name: typo, namespace: shop}, spec: {gatewayClassName: landbrige, listeners: [{name: a, port: 80, protocol: HTTP}]}}",
+            "has the class landbrige, which nothing serves",
+        ),
+        (
+            "{kind: HTTPRoute, metadata: {name: r, namespace: shop}, spec: {parentRefs: [{kind: Service, name: web}]}}",
+            "shop/web needs group",
+        ),
+        (
+            "{kind: Secret, type: Opaque, metadata: {name: tls, namespace: shop}}
+          {kind: ListenerSet, metadata: {name: s, namespace: shop}, spec: {parentRef: {name: door}, \
+           listeners: [{name: a, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: tls}]}}]}}",
+            "needs the type kubernetes.io/tls",
+        ),
+    ] {
+        let problems = plan(objects).problems.join("\n");
+        assert!(problems.contains(problem), "{problems}");
+    }
 }
