@@ -113,8 +113,8 @@ async fn a_restart_writes_nothing_and_a_change_writes_only_its_records() {
     let mut changed = demo("b");
     changed.insert(Object::Pod(web.pods.values().next().unwrap().clone()));
     second.objects.send(Some(Arc::new(changed))).unwrap();
-    let before = second.state.borrow().revision;
-    second.until(|state| state.revision > before).await;
+    // One transaction has all records of the change.
+    wait_until_content(&client, "the change", |found| *found != published).await;
     let after = content(&client).await;
     let differs = |key: &&String| after.get(*key) != published.get(*key);
     let keys: Vec<_> = after.keys().filter(differs).map(String::as_str).collect();
