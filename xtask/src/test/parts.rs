@@ -236,19 +236,28 @@ const PARTS: &[Part] = &[
         &[Need::Setup(Extra::Browser)],
         &["ui::the_map_shows_the_demo_in_a_browser", "ui::the_page_works_with_made_up_data"],
     ),
-    // The gate has the same features in smaller tests.
+    // Each takes a minute or more. The gate has smaller tests of the same code.
     part(
         "large",
         Level::Full,
         &[],
         &[
+            "apply::repeating_an_interrupted_command_keeps_the_encryption",
+            "certificates::an_agent_renews_its_certificate_before_it_expires",
             "control_plane::no_request_fails_while_the_control_plane_fails",
+            "datapath::takeover::a_new_process_completes_an_interrupted_start",
+            "drain::a_cluster_that_is_down_can_be_drained_by_the_others",
             "etcdctl::perf::check_perf_succeeds_and_deletes_its_keys",
             "etcdctl::system_etcdctl_prints_the_same_as_for_etcd",
             "etcdctl::system_etcdctl_prints_the_same_for_three_members",
             "every_contender_is_measured",
+            "external_etcd::a_cluster_with_an_external_etcd_connects_fails_over_and_loses_members",
             "ipv6_clusters::a_dual_stack_cluster_can_be_connected_to_one_without_ipv4",
             "two_clusters::a_cluster_without_an_apiserver_still_serves_one_that_has_lost_its_store",
+            "two_clusters::a_drained_cluster_gets_no_new_connections_and_no_request_fails",
+            "two_clusters::clusters_behind_another_cni_have_services_and_policies",
+            "two_clusters::clusters_can_be_disconnected_and_connected_again",
+            "two_clusters::no_request_fails_while_a_cluster_rebuilds_its_store",
         ],
     ),
     // They test other tests.
