@@ -273,10 +273,11 @@ pub(crate) mod tests {
     fn rules_of_a_client_on_the_same_node_count_once_the_maps_have_them() {
         let with_client = |are_in_maps| {
             let mut settings = settings(Some(&json!({"http": [{}]})), are_in_maps);
-            let server = settings.rules.pods.values_mut().next().unwrap();
+            let pods = &mut Arc::make_mut(&mut settings.rules).pods;
+            let server = pods.values_mut().next().unwrap();
             server.identity = FRIEND;
             let client = ProxiedPod { ingress: 0, egress: 7, ..*server };
-            settings.rules.pods.insert(packet(0).client.ip(), client);
+            pods.insert(packet(0).client.ip(), client);
             settings
         };
         let first = Rules::default().followed_by(settings(Some(&json!({"http": [{}]})), true));

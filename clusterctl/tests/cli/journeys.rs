@@ -120,6 +120,8 @@ fn without_numbers(text: &str) -> String {
         .unwrap()
         .replace_all(&text, "revision N");
     let text = Regex::new(r"\b\d\d answered|\b\d+\.\d+ to").unwrap().replace_all(&text, "N");
+    // Those of a Gateway may come a moment later.
+    let text = Regex::new(r"\b\d+ addresses").unwrap().replace_all(&text, "N addresses");
     let text = Regex::new(r"\b\d+ %").unwrap().replace_all(&text, "N %");
     let text = Regex::new(r"\b20\d\d-\d\d-\d\d\b").unwrap().replace_all(&text, "DATE");
     let text = Regex::new(r"\S+@\S+, (just now|.+ ago)").unwrap().replace_all(&text, "AUTHOR");
@@ -271,8 +273,8 @@ fn kubectl_and_the_manual_know_the_commands() {
 
 const UNCONNECTED: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  ok  2/2  4  -  2  N days  0.1.0
-b  ok  2/2  4  -  2  N days  0.1.0
+a  ok  2/2  6  -  2  N days  0.1.0
+b  ok  2/2  6  -  2  N days  0.1.0
 
 ✓ no problems found; the clusters are not connected: clusterctl connect a b";
 
@@ -287,16 +289,16 @@ Certificates
 Peers
   ✓ a has the peer b (revision N), b has the peer a (revision N)
 Verify
-  ✓ all nodes have the records of the other cluster: a has 2 nodes, 3 identities, 8 addresses and 2 services of b, \
-b has 2 nodes, 3 identities, 8 addresses and 2 services of a
+  ✓ all nodes have the records of the other cluster: a has 2 nodes, 4 identities, N addresses and 2 services of b, \
+b has 2 nodes, 4 identities, N addresses and 2 services of a
   ✓ all 8 paths between nodes work: round-trip time N N ms
   ✓ the traffic is encrypted with WireGuard (user space)
 connected a and b in N s";
 
 const CONNECTED: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  ok  2/2  4  b  2  N days  0.1.0
-b  ok  2/2  4  a  2  N days  0.1.0
+a  ok  2/2  6  b  2  N days  0.1.0
+b  ok  2/2  6  a  2  N days  0.1.0
 
 CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS  ENCRYPTION
 a - b  ok  N ms  N %  synced  WireGuard (user space)
@@ -324,8 +326,8 @@ const DRAIN: &str = "
 
 const DRAINED: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  ok  2/2  4  b  2  N days  0.1.0
-b  ok  2/2  4  a  2  N days  0.1.0
+a  ok  2/2  6  b  2  N days  0.1.0
+b  ok  2/2  6  a  2  N days  0.1.0
 
 CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS  ENCRYPTION
 a - b  ok  N ms  N %  synced  WireGuard (user space)
@@ -346,7 +348,7 @@ a  peer b  DATE  N days  automatic";
 
 const WITHOUT_AGENT: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  1 problem  1/2  2  b  2  N days  0.1.0
+a  1 problem  1/2  3  b  2  N days  0.1.0
 
 CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS  ENCRYPTION
 a - b  ok  N ms  N %  synced  WireGuard (user space)

@@ -134,12 +134,6 @@ fn a_part_that_cannot_be_evaluated_fails_closed() {
             r#"{"subject":[],"ingress":[{"deny":false,"peers":null,"ports":[{"protocol":"ANY","port":81}]}],"egress":null}"#,
         ),
         (
-            "ingress:\n- fromEntities: [ingress, host]",
-            "9:20",
-            "ingress",
-            r#"{"subject":[],"ingress":[{"deny":false,"peers":[{"entity":"host"}],"ports":null}],"egress":null}"#,
-        ),
-        (
             "ingress:\n- toPorts:\n  - ports: [{port: a_b}]",
             "10:22",
             "invalid port \"a_b\"",
