@@ -8,7 +8,7 @@
 //!                                                                └─► nothing to check ──┴─► tunnel
 //! ```
 //!
-//! - Each connection of a client has its own connection to the server, and both end together. Only the [`Balancer`] has pools.
+//! - Each connection of a client has its own connection to the server, and both end together. Only `balancer` has pools.
 //! - Each request is checked with the rules of its time. A tunnel ends when they no longer allow it.
 //! - Each client has a quota, and so has each pod with ingress rules.
 
