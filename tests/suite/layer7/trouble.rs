@@ -103,6 +103,9 @@ fn no_request_fails_while_agent_and_proxy_are_replaced() {
             let mut second = start_successor(&node, None, &["--drain-timeout", "3s"]).unwrap();
             wait_until("the first proxy to end", || !node.processes().contains(&first));
             scene.mesh.b.restart_agent(0).unwrap();
+            // Only an agent that has read its store again starts a proxy.
+            scene.allow(&json!([{"path": "/public"}, {"path": "/new"}]));
+            scene.wait_for("client-a1", server, "GET /new", 200);
             goes_on();
             let mut socket = Client::connect(&client, server).unwrap();
             socket.ask("GET /public|Connection: Upgrade|Upgrade: websocket").unwrap();
