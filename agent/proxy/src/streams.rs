@@ -161,7 +161,7 @@ impl Streams {
     /// Hands a connection to the next worker.
     pub(crate) fn serve(&mut self, connection: Connection, stream: TcpStream) {
         let (stream, packet, mut rules) = (stream.into_std(), connection.packet, self.rules.subscribe());
-        // The programs would send the packets for a client's first rule to this socket, too, which knows only the rules of the server.
+        // This connection checks only the rules of the server. If its client gets a first egress rule, close it, or that rule never applies.
         let may_bypass = packet.is_ingress && !rules.borrow().has_client_rules(&packet);
         self.spawn(async move {
             let Intercepted { client, server, .. } = packet;

@@ -103,7 +103,7 @@ pub struct Plan {
     pub gateways: BTreeMap<NamespacedName, PlannedGateway>,
     /// The ports of services that are parents of routes.
     pub routed_ports: BTreeMap<NamespacedName, BTreeSet<u16>>,
-    /// Of all objects except Gateways, whose status also depends on their Services and on the nodes.
+    /// The status of each object except Gateways. That of a Gateway also depends on its Service and on the nodes.
     pub statuses: Vec<Status>,
     /// What is wrong in `statuses`, one sentence each.
     pub problems: Vec<String>,

@@ -127,7 +127,7 @@ impl Directory {
         Arc::clone(caller)
     }
 
-    /// Returns the caller for the backend of a route, with the first of the `addresses` whose IP family has backends.
+    /// Returns a source address and a caller for the backend of a route. It prefers an address of an IP family with backends.
     pub(super) fn route_caller(
         &self,
         addresses: &[IpAddr],

@@ -153,7 +153,7 @@ pub(super) async fn serve(mut connection: Connection, mut client: TcpStream) -> 
     connection.tunnel([(client, first.freeze()), (server, Bytes::new())], |_| true).await
 }
 
-/// Completes the handshake of a client whose `ClientHello` was read.
+/// Completes the TLS handshake. `hello` has the bytes that were already read from the client.
 async fn accept(tls: Arc<ServerConfig>, client: TcpStream, mut hello: &[u8]) -> io::Result<Transport> {
     // After an error, the handshake sends the alert.
     let give = |session: &mut ServerConnection| {

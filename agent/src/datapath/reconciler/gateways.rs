@@ -8,7 +8,7 @@ use super::{AUDIT_INTERVAL, Reconciler, send_if_changed};
 use crate::datapath::proxy::ProxyKeeper;
 
 impl Reconciler {
-    /// Deletes the endpoints whose interfaces are in the namespace of an earlier proxy.
+    /// Deletes the endpoints of Gateways if the proxy has a new network namespace. Their interfaces were in the old one.
     pub(super) async fn forget_old_gateways(&mut self) -> anyhow::Result<()> {
         let are_kept = self.proxy.as_ref().is_some_and(|proxy| !proxy.namespace().1);
         self.endpoints.retain_gateways(|_| are_kept, None, &mut self.datapath).await

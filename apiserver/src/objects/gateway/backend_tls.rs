@@ -15,7 +15,7 @@ use crate::objects::{Kind, in_namespace};
 /// The limit of the CRD.
 const MAX_ANCESTORS: usize = 16;
 
-/// The policies that routes have looked at.
+/// The TLS policies for the backends of routes, by name.
 #[derive(Default)]
 pub(super) struct BackendPolicies(BTreeMap<NamespacedName, Resolved>);
 

@@ -139,7 +139,7 @@ fn has_dns_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
 }
 
 impl ResolvesServerCert for BestCertificate {
-    /// Prefers one with the server name, and then one whose signatures the client accepts.
+    /// Selects a certificate: first by the server name, then by the signature schemes of the client.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let faults = |key: &&Arc<CertifiedKey>| {
             let has_name =

@@ -1,7 +1,7 @@
 //! Gateways, and the keys that they use.
 //!
-//! Each node serves each Gateway. There, the Gateway is like a pod whose sockets belong to the proxy: it has an address, an interface,
-//! an identity and policies.
+//! Each node serves each Gateway. Like a pod, the Gateway has an address, an interface, an identity and policies there.
+//! The proxy owns its sockets.
 
 use std::collections::BTreeMap;
 use std::fmt;
