@@ -57,6 +57,7 @@ use crate::services::{cilium_health, health_check_ports};
 use crate::status::map_pressure::MapPressure;
 use crate::status::metrics::{NodeMetrics, register_pass_duration};
 use crate::status::report::{ReportSources, Reporter};
+use crate::store::certificate::workloads::WorkloadCertificateKeeper;
 use crate::store::certificate::{CertificateRenewal, CertificateSource, CertificateState};
 use crate::store::direct_peers::{self, DirectPeers};
 use crate::store::feeds::{self, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
@@ -99,6 +100,7 @@ pub struct Agent {
     apiservers_file: Option<PathBuf>,
     certificate_source: Option<CertificateSource>,
     certificate_renewal: Option<CertificateRenewal>,
+    workload_certificates: WorkloadCertificateKeeper,
     /// With the socket of the node API, which the plugin uses, and whether it is chained.
     cni_installation: Option<(CniDirs, (PathBuf, bool))>,
     has_kube_proxy_ports: bool,
@@ -281,7 +283,12 @@ impl Agent {
             wireguard,
         };
         let (gateways, own_gateways) = watch::channel(None);
+        let (workload_certificates, certificates, workloads) = WorkloadCertificateKeeper::new(
+            (client.clone(), config.node.clone()),
+            config.proxy_folder().certificates(),
+        );
         let outputs = Outputs {
+            certificates,
             gateways,
             status,
             probe_targets,
@@ -308,6 +315,7 @@ impl Agent {
         let sources = ReportSources {
             aborted_connections: sockets.terminated(),
             certificate_request,
+            workloads,
             certificate: config.store.tls.map(CertificateState::new),
             view: view.clone(),
             health,
@@ -361,6 +369,7 @@ impl Agent {
             apiservers_file: config.apiservers_file,
             certificate_source: config.certificate_source,
             certificate_renewal,
+            workload_certificates,
             cni_installation: config.cni_dirs.map(|dirs| (dirs, (config.socket, pods.cidr().is_none()))),
             has_kube_proxy_ports: config.has_kube_proxy_ports,
             gateways: (config.node, own_gateways),
@@ -444,6 +453,8 @@ impl Agent {
         if let Some(renewal) = self.certificate_renewal {
             tasks.spawn_cancellable("certificate renewal", async move { renewal.run().await });
         }
+        tasks
+            .spawn_cancellable("certificates of pods", async move { self.workload_certificates.run().await });
         tasks.spawn_cancellable("readiness", update_readiness(self.view, self.readiness));
         tasks.spawn_cancellable("status server", self.status_server.run());
         let (service, socket) = self.node_api;

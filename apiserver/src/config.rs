@@ -315,7 +315,7 @@ pub struct ServeArgs {
     )]
     pub certificate_listen: Option<SocketAddr>,
     /// Longest validity of a certificate, such as 24h [default: 90 days for connected clusters, 30 days for agents on
-    /// Kubernetes, a year for all others]
+    /// Kubernetes, 24 hours for pods, a year for all others]
     ///
     /// It only shortens the defaults. Less than 10m is refused. Certificates are renewed when two thirds of the time are over.
     #[arg(

@@ -15,6 +15,7 @@
 //!   pair.
 //! - Files are written atomically, under the lock of the directory, so that two processes use one CA.
 //! - The CA can be replaced (`pki/authority.rs`). The store and its clients read their files for each connection.
+//! - Workloads have a CA of their own (`pki/workloads.rs`).
 //! - The CA chooses subject and extensions. It takes only the public key from a request.
 //! - Time is an argument.
 
@@ -26,6 +27,7 @@ mod manual;
 mod request;
 mod seal;
 pub mod user;
+mod workloads;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -27,7 +27,7 @@ use tracing::{error, info};
 
 use crate::admin::socket::{AdminSocket, Listeners};
 use crate::admin::{self, AdminContext};
-use crate::agents::certificates::{AgentCertificates, renew_agent_certificates};
+use crate::agents::certificates::{AgentCertificates, WorkloadIssuer, renew_agent_certificates};
 use crate::agents::relay::{self, Relay};
 use crate::agents::{AGENT_PORT, AgentConnections};
 use crate::backup::{Backup, BackupState, Copies, Folder, KubernetesObjects, Writers};
@@ -122,6 +122,17 @@ impl Apiserver {
             Publishing::start(&config, client.clone(), source, kubernetes.clone(), publishing_tasks);
         let is_publisher = publishing.is_publisher.clone();
         let publishers_client = client.fenced(publishing.fence.clone());
+        let issuer = WorkloadIssuer {
+            pki: Arc::clone(&pki),
+            store: publishers_client.clone(),
+            origin: config.origin.clone(),
+        };
+        let issuing = issuer.run(is_publisher.clone());
+        record_tasks.spawn_cancellable("certificates of pods", async {
+            issuing.await;
+            // The publisher has ended, and its error is the one to report.
+            std::future::pending().await
+        });
         let renewal = renew_agent_certificates(
             Arc::clone(&pki),
             publishers_client.clone(),

@@ -23,6 +23,12 @@ spec:
               egress:
                 items:
                   properties:
+                    authentication:
+                      properties:
+                        mode:
+                          type: string
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
                     icmps:
                       items:
                         properties:
@@ -269,6 +275,12 @@ spec:
               egressDeny:
                 items:
                   properties:
+                    authentication:
+                      properties:
+                        mode:
+                          type: string
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
                     icmps:
                       items:
                         properties:
@@ -545,6 +557,12 @@ spec:
               ingress:
                 items:
                   properties:
+                    authentication:
+                      properties:
+                        mode:
+                          type: string
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
                     fromCIDR:
                       items:
                         type: string
@@ -739,6 +757,12 @@ spec:
               ingressDeny:
                 items:
                   properties:
+                    authentication:
+                      properties:
+                        mode:
+                          type: string
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
                     fromCIDR:
                       items:
                         type: string
@@ -960,6 +984,12 @@ spec:
                 egress:
                   items:
                     properties:
+                      authentication:
+                        properties:
+                          mode:
+                            type: string
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
                       icmps:
                         items:
                           properties:
@@ -1206,6 +1236,12 @@ spec:
                 egressDeny:
                   items:
                     properties:
+                      authentication:
+                        properties:
+                          mode:
+                            type: string
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
                       icmps:
                         items:
                           properties:
@@ -1482,6 +1518,12 @@ spec:
                 ingress:
                   items:
                     properties:
+                      authentication:
+                        properties:
+                          mode:
+                            type: string
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
                       fromCIDR:
                         items:
                           type: string
@@ -1676,6 +1718,12 @@ spec:
                 ingressDeny:
                   items:
                     properties:
+                      authentication:
+                        properties:
+                          mode:
+                            type: string
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
                       fromCIDR:
                         items:
                           type: string

@@ -59,14 +59,14 @@ pub use mesh::{
     AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, FirstPacket,
     HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NextHop, NodeChange, Obstacle, OtherCni, Part,
     Pass, PassScope, Preview, Question, ReturnProbe, SeenConnection, Sender, ServiceAddressError, Step,
-    StepKind, UnknownPart, Way,
+    StepKind, UnknownPart, WantedCertificates, Way,
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};
 pub use nodes::topology::MeshNode;
 pub use policy::{
     Allowed, HttpMatcher, NameSelector, NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch,
-    PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList,
+    PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList, TrustDomain,
 };
 pub use prefilter::Prefilter;
 pub use problem::{ApplyError, Problem};

@@ -2,6 +2,7 @@
 
 mod address_names;
 mod apply;
+mod authentication;
 mod block_users;
 mod changes;
 mod edge;
@@ -46,6 +47,7 @@ use crate::{
 
 pub use address_names::AddressName;
 use apply::PrivateKeys;
+pub use authentication::WantedCertificates;
 use block_users::BlockUsers;
 use changes::Changes;
 pub use edge::ReturnProbe;

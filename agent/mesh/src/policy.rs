@@ -20,11 +20,13 @@
 //! - A rule that denies pods by labels also denies those whose identity is unknown, in the clusters that it may select. The map
 //!   then lists the known identities of these clusters.
 //! - The node itself is one more subject while a host policy selects it (`hosts`).
+//! - A rule with mTLS also adds keys to the rule sets of the pods at the other end (`authentication`).
 //! - Ports by name are resolved for each pod (`named_ports`).
 //! - Selectors may use labels that identities leave out: pods with different ones have their own rule sets, and rules name such
 //!   peers by address (`peer_addresses`).
 
 mod address_rules;
+mod authentication;
 pub(crate) mod cidr_identities;
 mod explanation;
 mod hosts;
@@ -47,7 +49,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_bpf_maps::{
-    Address, Endpoint, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
+    Address, Endpoint, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
 };
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, DnsPattern, Labels, LocalPod, NamedPort, NamespacedName, NumericIdentity, Policy,
@@ -64,10 +66,11 @@ pub use name::PolicyName;
 pub(crate) use named_ports::Subject;
 pub use nearest_rule::NearestRule;
 pub(crate) use nearest_rule::{is_of_namespace, port_text};
-pub use proxy_rules::{Allowed, NameSelector, ProxiedPod, ProxyRuleSet, ProxyRules, RuleList};
+pub use proxy_rules::{Allowed, NameSelector, ProxiedPod, ProxyRuleSet, ProxyRules, RuleList, TrustDomain};
 pub use requests::{HttpMatcher, Request, RequestTarget};
 pub(crate) use subject::NAMESPACE_LABEL;
 
+use authentication::Authentication;
 use cidr_identities::CidrIdentities;
 use explanation::ActivePolicies;
 use named_ports::Receivers;
@@ -114,6 +117,7 @@ pub(crate) struct Policies {
     receivers: Receivers,
     /// Identities for the CIDRs in rules for this node's pods.
     pub(crate) cidr_identities: CidrIdentities,
+    pub(crate) authentication: Authentication,
     rule_sets: RuleSets,
     /// The identities in the map, of each cluster whose unknown pods a rule denies.
     known: BTreeMap<ClusterName, BTreeSet<u32>>,
@@ -181,6 +185,7 @@ impl Policies {
         &self,
         endpoints: &BTreeMap<Address, Endpoint>,
         identity_bits: u32,
+        trust_domains: BTreeMap<u32, Arc<TrustDomain>>,
     ) -> ProxyRules {
         let rule_sets = self.rule_sets.for_proxy();
         let pods = endpoints.iter().map(|(address, pod)| {
@@ -198,7 +203,7 @@ impl Policies {
         });
         let pods = pods
             .filter(|(_, pod)| rule_sets.contains_key(&pod.ingress) || rule_sets.contains_key(&pod.egress));
-        ProxyRules { pods: pods.collect(), rule_sets, identity_bits }
+        ProxyRules { pods: pods.collect(), rule_sets, identity_bits, trust_domains }
     }
 
     /// Returns the part of a rule set for the proxy, if it has one.
@@ -268,7 +273,7 @@ impl Policies {
         if has_changed {
             self.resolved.clear();
         }
-        has_changed || self.known.contains_key(cluster)
+        self.authentication.set_labels(identity, labels) || has_changed || self.known.contains_key(cluster)
     }
 
     /// Notes that rules [depend on](Self::depend_on) a changed record of a cluster.
@@ -309,6 +314,7 @@ impl Policies {
     /// Forgets all that depends on the records of clusters.
     pub(crate) fn clear_caches(&mut self) {
         self.resolved.clear();
+        self.authentication.clear_cache();
         (self.selectors, self.selectors_by_address, self.receivers) = Default::default();
     }
 
@@ -409,11 +415,12 @@ impl Policies {
             context,
         );
         let known: usize = denied.iter().map(|(_, records)| records.identities().len()).sum();
-        for subject in
-            self.without_room_of(&merged, RuleSet::len, limits.policy - known.min(limits.policy / 2))
-        {
+        let room = limits.policy - known.min(limits.policy / 2);
+        for subject in self.without_room_of(&merged, RuleSet::len, room) {
             merged.insert(subject.clone(), self.block(&subject, policy));
         }
+        let used: usize = merged.values().flat_map(ResolvedPolicy::rule_sets).map(RuleSet::len).sum();
+        self.authentication.extend(&mut merged, &self.records, room.saturating_sub(used), context);
         merged
     }
 
@@ -538,6 +545,7 @@ impl Policies {
             .map(|name| Problem::UnreadablePolicy { policy: name.clone() })
             .chain(without_room)
             .chain(self.peer_problems.iter().cloned())
+            .chain(self.authentication.problem())
     }
 }
 
@@ -611,8 +619,7 @@ fn merge(policies: Option<&ActivePolicies>, limit: usize) -> Option<ResolvedPoli
         let Some(rules) = rules else { continue };
         rules.number_cidrs(limit)?;
         if allow {
-            let everything = PolicyKey { kind: PeerKind::Any as u8, ..PolicyKey::default() };
-            rules.add(everything, PolicyVerdict::Allow);
+            rules.extend(&RuleSet::allowing_all());
         }
     }
     Some(merged)

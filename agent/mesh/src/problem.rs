@@ -101,6 +101,11 @@ pub enum Problem {
          cluster"
     )]
     NodePortRange { port: u16, range: NodePortRange },
+    #[error(
+        "some connections with mTLS fail, because the rules with authentication that select pods of this node need too many \
+         entries: use fewer ports or narrower selectors in them, or a larger map policy (--map-size)"
+    )]
+    TooManyAuthenticationRules,
     #[error("a migration is not finished, so not all policies hold: see clusterctl migrate")]
     Migration,
     #[error("Prefilter objects have no effect behind another CNI, which has the uplinks: delete them")]

@@ -2,6 +2,7 @@
 
 mod address_names;
 mod announced_addresses;
+mod authentication;
 mod changes;
 mod encryption;
 mod failover;

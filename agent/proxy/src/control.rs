@@ -2,6 +2,7 @@
 //!
 //! A request is one byte on a new connection, and maybe a body of JSON. Both sides may be of different versions.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
 use std::mem::MaybeUninit;
@@ -58,6 +59,16 @@ pub struct Settings {
     pub are_in_maps: bool,
     #[serde(flatten)]
     pub options: Options,
+}
+
+/// The content of [`Folder::certificates`], by numeric identity.
+pub type Svids = BTreeMap<u32, Svid>;
+
+/// The certificate of a workload and its private key, both in PEM format.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Svid {
+    pub certificate: String,
+    pub key: String,
 }
 
 /// The flags of the agent that are about the proxy.
@@ -117,6 +128,11 @@ impl Folder {
     /// The [`Routing`](landbridge_agent_mesh::Routing), as JSON, with private keys. The agent replaces it before the services.
     pub fn routing(&self) -> PathBuf {
         self.0.join("routing.json")
+    }
+
+    /// The [`Svids`], as JSON. They may arrive after the rules that need them.
+    pub fn certificates(&self) -> PathBuf {
+        self.0.join("certificates.json")
     }
 
     /// The names that a proxy leaves to its successor.

@@ -1,4 +1,4 @@
-//! The proxy of a node. It gets the packets that rules for layer 7 apply to, those to Gateways and to services that are balanced per
+//! The proxy of a node. It gets the packets that mTLS or rules for layer 7 apply to, those to Gateways and to services that are balanced per
 //! request, and no others.
 //!
 //! ```text

@@ -58,7 +58,7 @@ pub struct Events {
     pub streams: StreamEvents,
 }
 
-/// Run the proxy of a node: it enforces the rules for DNS, HTTP, TLS and Kafka in policies, balances requests, and serves Gateways
+/// Run the proxy of a node: it enforces the rules for DNS, HTTP, TLS and Kafka in policies, encrypts with mTLS, balances requests, and serves Gateways
 ///
 /// It gets its rules and sockets from the agent, and then also works without it. To upgrade it, start the new one: it takes over
 /// from the old one, which ends when its connections have.
@@ -206,6 +206,7 @@ impl Proxy {
         let deadline = Instant::now() + drain_timeout;
         while self.streams.open() > 0 && self.dns.is_alive() && Instant::now() < deadline {
             self.streams.set_rules(&self.dns.rules());
+            self.streams.follow_certificates(&self.folder);
             self.balancer.maintain();
             is_stopped = is_stopped || timeout(Duration::ZERO, &mut signal).await.is_ok();
             sleep(INTERVAL).await;
@@ -256,6 +257,7 @@ impl Proxy {
         ensure!(has_interface, "the agent has removed the interface of this proxy: start it again");
         self.dns.maintain()?;
         self.streams.set_rules(&self.dns.rules());
+        self.streams.follow_certificates(&self.folder);
         self.streams.release_memory();
         self.balancer.maintain();
         self.datagram_routes.follow(self.balancer.directory(), &mut self.streams);
@@ -297,11 +299,10 @@ impl Proxy {
                 self.streams.serve(connection, stream);
             }
         } else if connection.access().has(|rules| matches!(rules, Layer7Rules::Dns(_))) {
-            let serving =
-                dns::tcp::serve(Rc::clone(&self.dns), stream, packet, connection.draining().clone());
+            let dns = Rc::clone(&self.dns);
             self.tasks.spawn_local(async move {
-                serving.await;
-                drop(connection);
+                let connect = async || connection.connect_briefly().await;
+                dns::tcp::serve(dns, stream, packet, connect, connection.draining().clone()).await;
             });
         } else {
             self.streams.serve(connection, stream);

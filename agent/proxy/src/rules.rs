@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use landbridge_agent_mesh::{HttpMatcher, PolicyLookup, ProxiedPod, ProxyRuleSet, RuleList};
 use landbridge_bpf_maps::Direction;
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
+use landbridge_bpf_verdict::policy::is_plain;
 use landbridge_kvstore_schema::{DnsPattern, HttpRule, KafkaRule, Layer7Rules};
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +48,8 @@ pub(crate) struct Access {
     /// The port is open for the peer, and the proxy only reports.
     pub(crate) allows_all: bool,
     pub(crate) is_audited: bool,
+    /// The connection between the two proxies has mTLS.
+    pub(crate) is_authenticated: bool,
     pub(crate) lists: Vec<Arc<List>>,
 }
 
@@ -115,7 +118,7 @@ impl Rules {
         server.and_then(of_client).is_some_and(|access| access.is_enforced())
     }
 
-    /// `None` if the pod has no rules for layer 7 at the port.
+    /// `None` if the pod has no rules for layer 7 or mTLS at the port.
     fn find(&self, packet: &Intercepted, selectors: &[u32]) -> Option<Access> {
         let rules = &self.settings.rules;
         let pod = rules.pods.get(&packet.pod())?;
@@ -137,7 +140,9 @@ impl Rules {
             self.lists.get(&set)?,
         );
         let lists = allowed.lists.into_iter().filter_map(|at| lists.get(at).cloned()).collect();
-        Some(Access { allows_all: allowed.everything, is_audited: pod.is_audited, lists })
+        let is_excused = pod.is_audited && is_plain(direction, packet.peer, packet.client.port());
+        let is_authenticated = allowed.is_authenticated && !is_excused;
+        Some(Access { allows_all: allowed.everything, is_audited: pod.is_audited, is_authenticated, lists })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::Range;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::time::Duration;
 
@@ -26,6 +27,10 @@ const BACKLOG: i32 = 4096;
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Enough for three SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Source ports towards a server whose client has a proxy, too. Linux selects higher ones for pods.
+const SECOND_HOP_PORTS: Range<u16> = 10_000..32_768;
+/// A client has at most 4,096 connections, so that a port is taken with a probability of 0.2.
+const PORT_TRIES: u32 = 16;
 /// The port of [`listen_for_connections`]. A BPF program gives it the connections to all others.
 pub const LISTENER_PORT: u16 = 1;
 
@@ -185,17 +190,35 @@ impl Intercepted {
         let client = self.client.ip();
         let source = if self.is_hairpin() { hairpin_address(&client.into()).into() } else { client };
         let mark = if self.is_ingress || self.is_hairpin() { Proxy::INGRESS } else { Proxy::EGRESS };
-        connect(source, self.server, mark).await
+        if !self.is_ingress || self.client.port() < Proxy::FIRST_PORT {
+            return connect((source, 0).into(), self.server, mark).await;
+        }
+        // The client's proxy selects among the same ports as this one. Two connections with one port would share their entry.
+        let mut tries = PORT_TRIES;
+        loop {
+            tries -= 1;
+            match connect((source, fastrand::u16(SECOND_HOP_PORTS)).into(), self.server, mark).await {
+                Err(error)
+                    if tries > 0
+                        && matches!(
+                            error.kind(),
+                            io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable
+                        ) => {}
+                connected => return connected,
+            }
+        }
     }
 
     /// Connects to the server from the interface of a Gateway, which is the client.
     pub(crate) async fn connect_as_gateway(&self) -> io::Result<TcpStream> {
-        connect(self.client.ip(), self.server, 0).await
+        connect((self.client.ip(), 0).into(), self.server, 0).await
     }
 }
 
-async fn connect(source: IpAddr, server: SocketAddr, mark: u32) -> io::Result<TcpStream> {
-    let socket = bind((source, 0).into(), Type::STREAM)?;
+async fn connect(source: SocketAddr, server: SocketAddr, mark: u32) -> io::Result<TcpStream> {
+    let socket = transparent(source, Type::STREAM)?;
+    socket.set_reuse_address(source.port() != 0)?;
+    socket.bind(&source.into())?;
     socket.set_mark(mark)?;
     tune(&socket)?;
     timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(server)).await?

@@ -1,4 +1,4 @@
-//! Connections with rules for HTTP, TLS or Kafka, and those to Gateways and to services that are balanced per request.
+//! Connections with mTLS or with rules for HTTP, TLS or Kafka, and those to Gateways and to services that are balanced per request.
 //!
 //! ```text
 //! main thread: Streams::admit ─► worker thread: the first bytes ─┬─► http
@@ -9,14 +9,17 @@
 //! ```
 //!
 //! - Each connection of a client has its own connection to the server, and both end together. Only `balancer` has pools.
+//! - With `mtls`, the part between the two proxies is encrypted. Rules for requests see the plain bytes at both ends.
 //! - Each request is checked with the rules of its time. A tunnel ends when they no longer allow it.
 //! - Each client has a quota, and so has each pod with ingress rules.
 
 mod balancer;
 mod events;
 mod gateway;
+mod guard;
 mod http;
 mod kafka;
+mod mtls;
 mod quota;
 mod server_stream;
 mod tls;
@@ -30,7 +33,6 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use landbridge_kvstore_schema::Layer7Rules;
-use socket2::SockRef;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional_with_sizes};
 use tokio::net::TcpStream;
 use tokio::runtime::{self, Handle};
@@ -39,7 +41,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-use tracing::debug;
+use tracing::{debug, warn};
 
 pub(crate) use balancer::Balancer;
 pub use balancer::{Allowance, ResultCounts};
@@ -49,8 +51,11 @@ pub(crate) use gateway::DatagramRoutes;
 use self::balancer::{Caller, Directory, Target};
 use self::events::Recorder;
 use self::gateway::GatewayPort;
+use self::guard::{Guard, Link};
+use self::mtls::Authenticator;
 use self::quota::{Quotas, Share};
 use self::transport::{Transport, plain, reset, socket};
+use crate::control::{Folder, FollowedFile, Svids};
 use crate::rules::{Access, Rules};
 use crate::sockets::Intercepted;
 
@@ -77,6 +82,8 @@ pub(crate) struct Streams {
     most_open: usize,
     draining: CancellationToken,
     recorder: Arc<Mutex<Recorder>>,
+    authenticator: Arc<Authenticator>,
+    certificates: FollowedFile,
 }
 
 /// A connection of a client.
@@ -90,6 +97,8 @@ pub(crate) struct Connection {
     caller: Option<Arc<Caller>>,
     /// `None` if no routes can apply.
     routes: Option<(Arc<Directory>, Parent)>,
+    authenticator: Arc<Authenticator>,
+    guard: Arc<Guard>,
     share: Share,
     draining: CancellationToken,
     recorder: Arc<Mutex<Recorder>>,
@@ -117,16 +126,19 @@ impl Streams {
                     .spawn(move || runtime.block_on(stop.cancelled()))?,
             ))
         });
+        let (rules, recorder) = (watch::Sender::default(), Arc::default());
         Ok(Self {
+            authenticator: Arc::new(Authenticator::new(rules.subscribe(), Arc::clone(&recorder))),
+            certificates: FollowedFile::default(),
             workers: workers.collect::<io::Result<_>>()?,
             next_worker: 0,
             stop,
-            rules: watch::Sender::default(),
+            rules,
             quotas: Quotas::default(),
             open: TaskTracker::new(),
             most_open: 0,
             draining: CancellationToken::new(),
-            recorder: Arc::default(),
+            recorder,
         })
     }
 
@@ -135,10 +147,20 @@ impl Streams {
             .send_if_modified(|known| !Arc::ptr_eq(&std::mem::replace(known, Arc::clone(rules)), rules));
     }
 
+    /// Reads the certificates of pods, if the agent has written new ones.
+    pub(crate) fn follow_certificates(&mut self, folder: &Folder) {
+        match self.certificates.changed::<Svids>(|| folder.certificates()) {
+            Some(Ok(svids)) => self.authenticator.set_certificates(&svids),
+            // The error may quote a key.
+            Some(Err(_)) => warn!("certificates stay as they are: use the same version for agent and proxy"),
+            None => {}
+        }
+    }
+
     /// Returns a new connection. `None` if its client or its server has too many.
     pub(crate) fn admit(&mut self, packet: Intercepted, selectors: Vec<u32>) -> Option<Connection> {
         let Some(share) = self.quotas.share(&packet) else {
-            lock(&self.recorder).refuse(packet);
+            lock(&self.recorder).note(packet, false, || Details::Overloaded);
             return None;
         };
         self.most_open = self.most_open.max(self.open());
@@ -148,6 +170,8 @@ impl Streams {
         Some(Connection {
             packet,
             selectors,
+            authenticator: Arc::clone(&self.authenticator),
+            guard: Arc::new(Guard::new(rules.clone(), packet)),
             rules: Mutex::new((rules, access)),
             caller: None,
             routes: None,
@@ -160,15 +184,13 @@ impl Streams {
 
     /// Hands a connection to the next worker.
     pub(crate) fn serve(&mut self, connection: Connection, stream: TcpStream) {
-        let (stream, packet, mut rules) = (stream.into_std(), connection.packet, self.rules.subscribe());
-        // This connection checks only the rules of the server. If its client gets a first egress rule, close it, or that rule never applies.
-        let may_bypass = packet.is_ingress && !rules.borrow().has_client_rules(&packet);
+        let (stream, packet, guard) = (stream.into_std(), connection.packet, Arc::clone(&connection.guard));
         self.spawn(async move {
             let Intercepted { client, server, .. } = packet;
             let served = tokio::select! {
                 biased;
                 served = async { connection.serve(TcpStream::from_std(stream?)?).await } => served,
-                Ok(_) = rules.wait_for(|rules| rules.has_client_rules(&packet)), if may_bypass => Err(io::ErrorKind::PermissionDenied.into()),
+                () = guard.revoked() => Err(io::ErrorKind::PermissionDenied.into()),
             };
             if let Err(error) = served {
                 debug!(%error, %client, %server, "connection closed");
@@ -253,23 +275,57 @@ impl Connection {
         Arc::clone(&lock(&self.rules).0.borrow())
     }
 
-    async fn serve(mut self, mut client: TcpStream) -> io::Result<()> {
+    /// Connects to the server. For a client on this node, that has mTLS if a rule requires it.
+    async fn connect(&self) -> io::Result<Transport> {
+        if self.packet.is_ingress {
+            return self.packet.connect().await.map(plain);
+        }
+        if self.access().is_authenticated {
+            let (stream, peer) = Box::pin(self.authenticator.connect(&self.packet)).await?;
+            return self.linked(stream, Link::Authenticated(Box::new(peer)));
+        }
+        self.linked(plain(self.packet.connect().await?), Link::Plain(self.packet))
+    }
+
+    /// Like [`Connection::connect`]. The connection ends with a reset, which frees its port at once: a pod has only a few thousand.
+    pub(crate) async fn connect_briefly(&self) -> io::Result<Transport> {
+        self.connect().await.inspect(|server| reset(socket(server)))
+    }
+
+    /// Takes the handshake of mTLS if a rule requires it, for a server on this node.
+    async fn accept(&self, client: TcpStream) -> io::Result<Transport> {
+        if !self.packet.is_ingress {
+            return Ok(plain(client));
+        }
+        if self.access().is_authenticated {
+            let (stream, peer) = Box::pin(self.authenticator.accept(&self.packet, client)).await?;
+            return self.linked(stream, Link::Authenticated(Box::new(peer)));
+        }
+        self.linked(plain(client), Link::Plain(self.packet))
+    }
+
+    fn linked(&self, stream: Transport, link: Link) -> io::Result<Transport> {
+        if self.guard.set_link(link) { Ok(stream) } else { Err(io::ErrorKind::PermissionDenied.into()) }
+    }
+
+    async fn serve(mut self, client: TcpStream) -> io::Result<()> {
         let mut first = BytesMut::new();
         if matches!(self.routes, Some((_, Parent::Gateway(_)))) {
             return Box::pin(gateway::serve(self, client)).await;
         }
+        let mut client = self.accept(client).await?;
         if let Some(caller) = &self.caller {
-            caller.wait_for_service().await.inspect_err(|_| reset(&client))?;
+            caller.wait_for_service().await.inspect_err(|_| reset(socket(&client)))?;
             let read = read_first(&mut client, &mut first, http::may_begin_request);
             timeout(DETECTION_TIMEOUT, read).await.unwrap_or(Ok(()))?;
             if first.len() >= FIRST_BYTES && http::may_begin_request(&first) {
-                return http::serve(self, plain(client), first.freeze()).await;
+                return http::serve(self, client, first.freeze()).await;
             }
             // Another protocol keeps its backend.
             let backend = caller
                 .select_once()
                 .ok_or(io::ErrorKind::ConnectionRefused)
-                .inspect_err(|_| reset(&client))?;
+                .inspect_err(|_| reset(socket(&client)))?;
             (self.packet.server, self.packet.peer) = (backend.address, backend.identity);
             (self.caller, self.routes) = (None, None);
             let access = self.rules().for_backend(&self.packet);
@@ -288,7 +344,7 @@ impl Connection {
                 Box::pin(kafka::serve(&self, client, first)).await
             }
             Some(b'A'..=b'z' | b'\r') if access.has(|rules| matches!(rules, Layer7Rules::Http(_))) => {
-                http::serve(self, plain(client), first.freeze()).await
+                http::serve(self, client, first.freeze()).await
             }
             None if !access.lists.is_empty() => Ok(()),
             byte => {
@@ -297,7 +353,8 @@ impl Connection {
                     self.begin(&access, None, details);
                 }
                 if access.is_enforced() {
-                    return SockRef::from(&client).set_linger(Some(Duration::ZERO));
+                    reset(socket(&client));
+                    return Ok(());
                 }
                 self.connect_tunnel(client, first.freeze(), |access| !access.is_enforced()).await
             }
@@ -306,12 +363,12 @@ impl Connection {
 
     async fn connect_tunnel(
         &self,
-        client: TcpStream,
+        client: Transport,
         first: Bytes,
         is_allowed: impl Fn(&Access) -> bool,
     ) -> io::Result<()> {
-        let server = self.packet.connect().await.inspect_err(|_| reset(&client))?;
-        self.tunnel([(plain(client), first), (plain(server), Bytes::new())], is_allowed).await
+        let server = self.connect().await.inspect_err(|_| reset(socket(&client)))?;
+        self.tunnel([(client, first), (server, Bytes::new())], is_allowed).await
     }
 
     /// Copies bytes in both directions, while the rules allow it. Each side comes with those that were read from it.
@@ -332,6 +389,7 @@ impl Connection {
         let copied = tokio::select! {
             copied = copy => copied.map(drop),
             () = denied => Err(io::ErrorKind::PermissionDenied.into()),
+            () = self.guard.revoked() => Err(io::ErrorKind::PermissionDenied.into()),
         };
         copied.inspect_err(|_| [&client, &server].map(socket).into_iter().for_each(reset))
     }
@@ -339,13 +397,15 @@ impl Connection {
 
 /// Reads until `first` has [`FIRST_BYTES`], or needs no more.
 async fn read_first(
-    client: &mut TcpStream,
+    client: &mut Transport,
     first: &mut BytesMut,
     needs_more: fn(&[u8]) -> bool,
 ) -> io::Result<()> {
     while first.len() < FIRST_BYTES && needs_more(first) {
         // An idle connection needs no buffer.
-        client.readable().await?;
+        if let Transport::Left(plain) = client {
+            plain.readable().await?;
+        }
         first.reserve(BUFFER_BYTES / 4);
         if client.read_buf(first).await? == 0 {
             break;

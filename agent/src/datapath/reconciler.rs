@@ -30,7 +30,7 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
     EncryptionPlan, HealthCheck, LocalNode, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope,
-    Prefilter, Problem, Reachability, ReturnProbe, SlowStarts,
+    Prefilter, Problem, Reachability, ReturnProbe, SlowStarts, WantedCertificates,
 };
 use landbridge_bpf_loader::{Datapath, DatapathError};
 use landbridge_daemon::chain;
@@ -153,6 +153,8 @@ pub(crate) struct Outputs {
     pub(crate) return_probes: watch::Sender<Vec<ReturnProbe>>,
     /// `None` before the maps are written.
     pub(crate) gateways: watch::Sender<Option<NodeGateways>>,
+    /// `None` before the store is read.
+    pub(crate) certificates: watch::Sender<Option<WantedCertificates>>,
     /// Each new value starts a check for sockets with a stale backend.
     pub(crate) socket_checks: watch::Sender<()>,
     pub(crate) pass_duration: Histogram,
@@ -558,6 +560,10 @@ impl Reconciler {
         // A check lists the sockets of all pods, which is expensive.
         self.are_sockets_stale |= pass.writes.iter().any(|write| self.datapath.maps().can_make_stale(write));
         let has_rules = self.proxy.as_mut().is_none_or(|proxy| proxy.publish(self.mesh.proxy_rules()));
+        send_if_changed(
+            &self.outputs.certificates,
+            self.mesh.is_complete().then(|| self.mesh.wanted_certificates()),
+        );
         let has_tunnel_ends = pass.scope != PassScope::Everything && pass.nodes.is_empty() || {
             let written =
                 self.datapath.write_tunnel_ends(self.mesh.tunnel_sources(), &self.mesh.dsr_senders());

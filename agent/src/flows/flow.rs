@@ -298,7 +298,11 @@ impl Flow {
             (client, server, event.verdict.into())
         };
         let direction = if event.connection.is_ingress { Direction::Ingress } else { Direction::Egress };
-        let drop_reason = (event.details == Details::Overloaded).then_some(Reason::RATE_LIMITED);
+        let drop_reason = match event.details {
+            Details::Overloaded => Some(Reason::RATE_LIMITED),
+            Details::Unauthenticated { .. } => Some(Reason::AUTHENTICATION_REQUIRED),
+            _ => None,
+        };
         let (time, details) = (event.time, FlowDetails::Request(Box::new(event)));
         Self { time, verdict, direction, drop_reason, source, destination, protocol: TCP, details }
     }

@@ -98,6 +98,9 @@ fn request_of(flow: &Flow) -> Option<Request> {
         }),
         Details::Kafka(kafka) => Some(Request::Kafka { api: kafka.api, topic: kafka.topic.clone() }),
         Details::Tls { server_name } => server_name.clone().map(|server_name| Request::Tls { server_name }),
-        Details::Unknown { .. } | Details::Overloaded => None,
+        Details::Unknown { .. }
+        | Details::Overloaded
+        | Details::Authenticated { .. }
+        | Details::Unauthenticated { .. } => None,
     }
 }

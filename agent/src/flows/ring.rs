@@ -257,13 +257,16 @@ fn size(entry: &Entry) -> usize {
                     + records.sum::<usize>()
             }
             FlowDetails::Request(event) => {
-                let texts = if let Details::Http(http) = &event.details {
-                    let headers = http.headers.iter().map(|(name, value)| {
-                        2 * OVERHEAD + name.len() + value.as_ref().map_or(0, String::len)
-                    });
-                    http.method.len() + http.host.len() + http.target.len() + headers.sum::<usize>()
-                } else {
-                    0
+                let texts = match &event.details {
+                    Details::Http(http) => {
+                        let headers = http.headers.iter().map(|(name, value)| {
+                            2 * OVERHEAD + name.len() + value.as_ref().map_or(0, String::len)
+                        });
+                        http.method.len() + http.host.len() + http.target.len() + headers.sum::<usize>()
+                    }
+                    Details::Authenticated { client, server } => client.len() + server.len(),
+                    Details::Unauthenticated { reason } => reason.len(),
+                    _ => 0,
                 };
                 FLOW_BYTES
                     + size_of_val(&**event)

@@ -138,8 +138,11 @@ fn encode_report(
     encode_encryption(encoder, &report.encryption)?;
     encode_edge(encoder, &report.edge)?;
 
-    let certificate = report.certificate.map(|validity| ("agent".to_owned(), validity.from..=validity.until));
-    encode_certificates(encoder, certificate.as_slice())?;
+    let certificates =
+        [("agent", report.certificate), ("workloads", report.workload_certificate)].into_iter();
+    let certificates =
+        certificates.filter_map(|(name, validity)| Some((name.to_owned(), validity?.from..=validity?.until)));
+    encode_certificates(encoder, &Vec::from_iter(certificates))?;
 
     let problems = i64::try_from(report.problems.len()).unwrap_or(i64::MAX);
     let help = "Records and objects that the agent cannot use";

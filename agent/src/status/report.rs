@@ -29,6 +29,7 @@ use crate::datapath::writer::DatapathStats;
 use crate::health::Health;
 use crate::status::map_pressure::MapPressure;
 use crate::store::certificate::CertificateState;
+use crate::store::certificate::workloads::WorkloadState;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Limits of what a node writes on average, in bytes per second.
@@ -78,6 +79,7 @@ pub(crate) struct ReportSources {
     pub(crate) encryption: watch::Receiver<EncryptionReport>,
     /// With the settings.
     pub(crate) edge: EdgeReport,
+    pub(crate) workloads: watch::Receiver<WorkloadState>,
     pub(crate) prefilter: watch::Receiver<PrefilterState>,
     pub(crate) has_return_path: watch::Receiver<Option<bool>>,
     /// `None` with direct routing.
@@ -236,6 +238,7 @@ impl ReportSources {
         let certificate = self.certificate.as_mut().and_then(CertificateState::get);
         NodeReport {
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            workload_certificate: self.workloads.borrow().validity,
             applied_revision: status.applied_revision,
             synced: status.synced_clusters.to_vec(),
             paths,
@@ -252,6 +255,7 @@ impl ReportSources {
                 .iter()
                 .cloned()
                 .chain(self.unread_peers.iter().flat_map(|problems| problems.borrow().clone()))
+                .chain(self.workloads.borrow().problem.clone())
                 .chain(self.prefilter.borrow().problems.iter().take(MAX_PREFILTER_PROBLEMS).cloned())
                 .collect(),
             failovers: BTreeMap::clone(&status.failovers),

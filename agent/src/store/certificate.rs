@@ -8,6 +8,7 @@
 
 mod client_certificate;
 mod renewal;
+pub(crate) mod workloads;
 
 use std::fs;
 use std::io;

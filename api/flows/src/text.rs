@@ -160,6 +160,7 @@ fn event(flow: &Flow) -> String {
                 Some((Some(_), ..)) => format!("dns-{kind} proxy"),
                 Some((_, Some(_), _)) => format!("http-{kind}"),
                 Some((.., Some(_))) => format!("kafka-{kind}"),
+                _ if flow.auth_type != 0 => "mtls".to_owned(),
                 _ => "l7".to_owned(),
             }
         }

@@ -11,6 +11,7 @@
 //! - The private key never leaves the node.
 
 mod renewal;
+mod workloads;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -38,6 +39,7 @@ use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 pub(crate) use self::renewal::renew_agent_certificates;
+pub(crate) use self::workloads::WorkloadIssuer;
 
 use crate::agents::token_review;
 use crate::pki::{AGENT_VALIDITY, Pki};

@@ -11,8 +11,9 @@ use std::collections::BTreeSet;
 
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
-    Area, CLUSTER_CONFIG_PREFIX, ClusterName, Drains, KeyPrefix, Keyspace, Kind, LandbridgeKey, WantedLabels,
-    certificate_request_key, cluster_config_key, lost_cache_key, signed_certificate_key, synced_prefix,
+    Area, AuthenticationRules, CLUSTER_CONFIG_PREFIX, ClusterName, Drains, KeyPrefix, Keyspace, Kind,
+    LandbridgeKey, TrustBundle, WantedLabels, certificate_request_key, cluster_config_key, lost_cache_key,
+    signed_certificate_key, synced_prefix,
 };
 use tracing::info;
 
@@ -51,6 +52,8 @@ pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
     for key in [
         Drains::copy_key(peer),
         WantedLabels::copy_key(peer),
+        TrustBundle::copy_key(peer),
+        AuthenticationRules::copy_key(peer),
         certificate_request_key(peer),
         signed_certificate_key(peer),
     ] {

@@ -1,8 +1,10 @@
-//! Copies single records of a peer: what it takes out of service, and the labels that its policies need.
+//! Copies single records of a peer: what it takes out of service, the labels that its policies need, and those for mTLS.
 //!
 //! ```text
 //! peer's store: landbridge/shared/drains        ──► admission ──► landbridge/local/peer-drains/<peer>
 //!               landbridge/shared/wanted-labels ──► admission ──► landbridge/local/peer-wanted-labels/<peer>
+//!               landbridge/shared/trust-bundle ───► admission ──► landbridge/local/peer-trust-bundles/<peer>
+//!               …/shared/authentication-rules ────► admission ──► landbridge/local/peer-authentication-rules/<peer>
 //!               landbridge/shared/clients/<this> ─► admission ──► PeerState
 //! ```
 //!
@@ -12,12 +14,14 @@ use std::sync::Arc;
 
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
-use landbridge_kvstore_schema::{ClusterName, Drains, WantedLabels};
+use landbridge_kvstore_schema::{AuthenticationRules, ClusterName, Drains, TrustBundle, WantedLabels};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
-use landbridge_kvstore_peers::admission::{admit_client_view, admit_drains, admit_wanted_labels};
+use landbridge_kvstore_peers::admission::{
+    admit_authentication_rules, admit_client_view, admit_drains, admit_trust_bundle, admit_wanted_labels,
+};
 use landbridge_kvstore_peers::shared_view::{SharedValue, SharedView};
 use landbridge_kvstore_peers::state::PeerState;
 
@@ -25,6 +29,8 @@ use landbridge_kvstore_peers::state::PeerState;
 enum Record {
     Drains,
     WantedLabels,
+    TrustBundle,
+    AuthenticationRules,
 }
 
 /// Copies the records of one peer.
@@ -40,7 +46,13 @@ pub(super) struct RecordCopier {
 impl RecordCopier {
     /// Runs until the future is dropped.
     pub(super) async fn run(self) {
-        tokio::join!(self.follow(Record::Drains), self.follow(Record::WantedLabels), self.follow_clients());
+        tokio::join!(
+            self.follow(Record::Drains),
+            self.follow(Record::WantedLabels),
+            self.follow(Record::TrustBundle),
+            self.follow(Record::AuthenticationRules),
+            self.follow_clients()
+        );
     }
 
     /// Keeps the peer's view of this cluster's drains in the state. An invalid one counts as missing, so it confirms nothing.
@@ -68,6 +80,8 @@ impl RecordCopier {
             let published = shared.borrow_and_update().as_ref().map(|shared| match kind {
                 Record::Drains => shared.drains.clone(),
                 Record::WantedLabels => shared.wanted_labels.clone(),
+                Record::TrustBundle => shared.trust_bundle.clone(),
+                Record::AuthenticationRules => shared.authentication_rules.clone(),
             });
             let is_writer = *may_write.borrow();
             if let Some(published) = published.filter(|published| {
@@ -108,6 +122,13 @@ impl RecordCopier {
             Record::WantedLabels => {
                 (WantedLabels::copy_key(&self.peer), published.map(admit_wanted_labels).transpose())
             }
+            Record::TrustBundle => {
+                (TrustBundle::copy_key(&self.peer), published.map(admit_trust_bundle).transpose())
+            }
+            Record::AuthenticationRules => (
+                AuthenticationRules::copy_key(&self.peer),
+                published.map(admit_authentication_rules).transpose(),
+            ),
         };
         let key = key.to_string();
         let copied = self.local_store.get(&key).await?;

@@ -18,6 +18,7 @@ use rcgen::{Issuer, KeyPair};
 use serde::{Deserialize, Serialize};
 
 use super::seal::SealingKey;
+use super::workloads::WorkloadCa;
 use super::{Certificate, CertificateError, PkiError, issue};
 use crate::pki::private_files::{FileError, read_text, write_private};
 
@@ -42,6 +43,7 @@ pub(super) struct Signer {
     pub(super) ca: Certificate,
     pub(super) issuer: Issuer<'static, KeyPair>,
     pub(super) sealing_key: SealingKey,
+    pub(super) workloads: WorkloadCa,
 }
 
 /// The parsed files.
@@ -128,8 +130,9 @@ impl Authority {
             let Some(index) = unused.iter().position(|key| ca.has_key(key)) else { continue };
             let key = unused.swap_remove(index);
             let sealing_key = SealingKey::derive(&key.serialize_der());
+            let workloads = WorkloadCa::derive(cluster, ca, &key.serialize_der())?;
             let issuer = Issuer::from_ca_cert_pem(ca.pem(), key)?;
-            signers.push(Signer { ca: ca.clone(), issuer, sealing_key });
+            signers.push(Signer { ca: ca.clone(), issuer, sealing_key, workloads });
         }
         Ok(Self { files, trusted, signers })
     }

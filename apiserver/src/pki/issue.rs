@@ -107,7 +107,7 @@ pub(super) fn server_hosts(cluster: &ClusterName, hosts: &[String]) -> Vec<Strin
     all
 }
 
-fn params(
+pub(super) fn params(
     common_name: &str,
     validity: Duration,
     now: SystemTime,

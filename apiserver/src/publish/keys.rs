@@ -6,9 +6,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    Area, ClientKey, DirectPeer, Keyspace, NamespacedName, NodeGateways, Policy, RetiredKeys, SharedFacts,
-    WantedLabels, cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix, node_port_prefix,
-    pod_cidr_prefix, service_address_prefix, synced_prefix,
+    Area, AuthenticationRules, ClientKey, DirectPeer, Keyspace, NamespacedName, NodeGateways, Policy,
+    RetiredKeys, SharedFacts, TrustBundle, WantedLabels, cluster_config_key, is_local_traffic_key,
+    load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix, service_address_prefix, synced_prefix,
 };
 
 use super::policies::policy_of_record;
@@ -39,6 +39,8 @@ impl ProtectedRecords {
         self.everything
             || is_local_traffic_key(key)
             || WantedLabels::copies().contains(key.as_bytes())
+            || TrustBundle::copies().contains(key.as_bytes())
+            || AuthenticationRules::copies().contains(key.as_bytes())
             || DirectPeer::prefix().contains(key.as_bytes())
             || NodeGateways::prefix().contains(key.as_bytes())
             || key == RetiredKeys::key().to_string()
@@ -72,6 +74,7 @@ pub fn publisher_keys(keyspace: &Keyspace) -> PublisherKeys {
         keys: vec![
             SharedFacts::key().to_string(),
             WantedLabels::key().to_string(),
+            AuthenticationRules::key().to_string(),
             cluster_config_key(&keyspace.cluster),
         ],
     }

@@ -44,6 +44,12 @@ pub(crate) fn published_records(
         problems.extend(
             super::references::resolve(rule, objects).iter().map(|problem| format!("{name} {problem}")),
         );
+        if let Some(label) = remove_unauthenticable(rule, &facts.identity_labels) {
+            problems.push(format!(
+                "{name} allows nothing in a rule with authentication: a certificate cannot prove the label {label}, because \
+                 identities leave it out; select by another label"
+            ));
+        }
         if rule.encode().len() > MAX_RECORD_BYTES {
             let closed = |rules: &Option<Vec<_>>| rules.as_ref().map(|_| Vec::new());
             let (ingress, egress) = (closed(&rule.ingress), closed(&rule.egress));
@@ -58,6 +64,20 @@ pub(crate) fn published_records(
         }
     }
     records
+}
+
+/// Removes the rules with mTLS that depend on a label that identities leave out. Returns one such label.
+fn remove_unauthenticable(policy: &mut Policy, identity_labels: &LabelFilter) -> Option<String> {
+    let mut found = None;
+    for rules in policy.ingress.iter_mut().chain(&mut policy.egress) {
+        rules.retain(|rule| {
+            let selectors = [&policy.subject].into_iter().chain(selectors_of(rule));
+            let label = left_out(selectors.filter(|_| rule.is_authenticated), identity_labels).next();
+            found = found.take().or_else(|| label.map(str::to_owned));
+            label.is_none()
+        });
+    }
+    found
 }
 
 /// Returns the keys in the selectors of a policy that identities leave out.
@@ -82,8 +102,11 @@ pub(crate) fn labels_of_other_clusters<'a>(
 }
 
 fn peer_selectors(policy: &Policy) -> impl Iterator<Item = &Selector> {
-    let rules = policy.ingress.iter().chain(&policy.egress).flatten();
-    rules.flat_map(|rule| rule.peers.iter().flatten()).filter_map(|peer| match peer {
+    policy.ingress.iter().chain(&policy.egress).flatten().flat_map(selectors_of)
+}
+
+fn selectors_of(rule: &PolicyRule) -> impl Iterator<Item = &Selector> {
+    rule.peers.iter().flatten().filter_map(|peer| match peer {
         PolicyPeer::Pods(selector) => Some(selector),
         PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
     })

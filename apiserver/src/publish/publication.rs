@@ -11,6 +11,7 @@
 
 mod address_owners;
 mod affected;
+mod authentication;
 mod prefilters;
 mod stored_records;
 mod wanted_labels;
@@ -23,9 +24,9 @@ use std::time::SystemTime;
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    ClusterEndpointSlice, ClusterName, IpOrPrefix, Keyspace, Kind, Labels, LandbridgeRecord, LocalPod,
-    LocalService, NamespacedName, NodeKeys, NumericIdentity, ObjectName, Origin, Policy, PrefilterRecord,
-    RecordName,
+    AuthenticationRule, ClusterEndpointSlice, ClusterName, IpOrPrefix, Keyspace, Kind, Labels,
+    LandbridgeRecord, LocalPod, LocalService, NamespacedName, NodeKeys, NumericIdentity, ObjectName, Origin,
+    Policy, PrefilterRecord, RecordName,
 };
 
 use self::address_owners::AddressOwners;
@@ -59,6 +60,7 @@ enum Subject {
     /// Before pods: a pod can start as soon as its record is in the store.
     Policy(PolicyName),
     WantedLabels,
+    AuthenticationRules,
     Identity(NumericIdentity),
     Node(ObjectName),
     Pod(NamespacedName),
@@ -83,6 +85,8 @@ pub struct Publication {
     wanted_labels: BTreeMap<PolicyName, BTreeSet<String>>,
     /// Those that other clusters need of this one.
     labels_for_peers: BTreeSet<String>,
+    /// The rules for mTLS that other clusters have to know.
+    authentication_rules: BTreeMap<PolicyName, Vec<AuthenticationRule>>,
     /// What the agents have published.
     node_keys: BTreeMap<ObjectName, NodeKeys>,
     /// Endpoint slices by service.
@@ -119,6 +123,7 @@ impl Publication {
             policy_labels: BTreeSet::new(),
             wanted_labels: BTreeMap::new(),
             labels_for_peers: BTreeSet::new(),
+            authentication_rules: BTreeMap::new(),
             node_keys: BTreeMap::new(),
             slices: BTreeMap::new(),
             cilium: CiliumPeers::default(),
@@ -239,6 +244,7 @@ impl Publication {
         }
         self.add_policy_labels(&before);
         self.update_wanted_labels(&before);
+        self.update_authentication_rules(&before);
         for subject in affected(&before, &self.objects) {
             if let Subject::Pod(name) = &subject {
                 self.update_pod(&before, name);
@@ -357,10 +363,12 @@ impl Publication {
             }
             Subject::Routing(key) => vec![key.clone()],
             Subject::Prefilter(name) => vec![PrefilterRecord::key(name).to_string()],
-            // `set_objects` knows the earlier allocations and wanted labels.
-            Subject::Allocations | Subject::WantedLabels | Subject::Node(_) | Subject::Service(_) => {
-                Vec::new()
-            }
+            // `set_objects` knows the earlier allocations, wanted labels and rules for mTLS.
+            Subject::Allocations
+            | Subject::WantedLabels
+            | Subject::AuthenticationRules
+            | Subject::Node(_)
+            | Subject::Service(_) => Vec::new(),
             Subject::Pod(name) => {
                 let Some(pod) = objects.pods.get(name).filter(|pod| pod.has_own_network()) else {
                     return Vec::new();
@@ -438,7 +446,7 @@ impl Publication {
         let prefilters = prefilters.into_iter().map(|(name, _)| Subject::Prefilter(name));
         let routing: Vec<_> = self.gateways.records.keys().cloned().map(Subject::Routing).collect();
         first
-            .chain([Subject::WantedLabels])
+            .chain([Subject::WantedLabels, Subject::AuthenticationRules])
             .chain(nodes)
             .chain(pods)
             .chain(services)
@@ -520,6 +528,7 @@ impl Publication {
                 }
             }
             Subject::WantedLabels => self.wanted_labels_record(&mut records),
+            Subject::AuthenticationRules => self.authentication_record(&mut records),
             Subject::Service(name) => self.service_records(name, &mut records),
             Subject::Routing(key) => records
                 .records

@@ -12,7 +12,8 @@
 //! - The user is the common name of a client certificate. The store accepts certificates of this cluster's
 //!   CA only, and none with a revoked key (`revocation`).
 //! - Only `admin-<cluster>` can read or write `landbridge/config/` and `landbridge/lock/`. Of all other
-//!   users, only agents can write, and only the report, the public keys and the addresses of Gateways of their own node.
+//!   users, only agents can write, and only for their own node: its report, public keys, addresses of Gateways, and
+//!   requests for the certificates of its pods.
 //! - After its data was lost, the store admits users step by step ([`Admission`]).
 //! - This module is pure.
 
@@ -20,7 +21,7 @@ use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
     Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, KeyPrefix, NodeGateways, NodeKeys, NodeReport,
-    ObjectName, cluster_config_key, heartbeat_prefix, synced_prefix,
+    ObjectName, WorkloadCertificates, WorkloadRequests, cluster_config_key, heartbeat_prefix, synced_prefix,
 };
 use landbridge_kvstore_server::{AccessRules, Grant};
 use landbridge_kvstore_store::KeyRange;
@@ -79,12 +80,18 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
         User::Agent(node) => {
             let areas = [Area::Shared, Area::Local, Area::Health].map(area);
             let read = [heartbeat(), state(), cache(), configs(), canaries()].into_iter().chain(areas);
+            let read = read.chain([prefix(&WorkloadCertificates::key(node).to_string())]);
             (
                 false,
                 read.collect(),
-                [NodeReport::key(node), NodeKeys::key(node), NodeGateways::key(node)]
-                    .map(|key| single(&key.to_string()))
-                    .into(),
+                [
+                    NodeReport::key(node),
+                    NodeKeys::key(node),
+                    NodeGateways::key(node),
+                    WorkloadRequests::key(node),
+                ]
+                .map(|key| single(&key.to_string()))
+                .into(),
             )
         }
         User::Remote(_) => {

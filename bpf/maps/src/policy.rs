@@ -131,7 +131,7 @@ impl KeyForms {
     pub const UNKNOWN_PODS: Self = Self(1 << 14);
     /// Likewise for keys with [`identity::FIRST_NAME`].
     pub const NAMES: Self = Self(1 << 13);
-    /// Stands for entries with [`PolicyEntry::PROXY`].
+    /// Stands for entries with [`PolicyEntry::PROXY`] or [`PolicyEntry::AUTHENTICATION`].
     pub const PROXY: Self = Self(1 << 12);
     /// Number of forms for each [`PeerKind`].
     const PER_PEER: u8 = 3;
@@ -203,7 +203,7 @@ pub enum PolicyVerdict {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyEntry {
-    /// A [`PolicyVerdict`], [`PolicyEntry::PROXY`], or both. The bits of all matching rules are combined.
+    /// A [`PolicyVerdict`], and the bits below. The bits of all matching rules are combined.
     pub verdict: u8,
     /// 0; for later use.
     pub reserved: [u8; 3],
@@ -213,4 +213,6 @@ impl PolicyEntry {
     /// The packets go through the proxy. With [`PolicyVerdict::Allow`] it allows everything, and new connections also work
     /// without it.
     pub const PROXY: u8 = 4;
+    /// The connections must have mTLS between the proxies of both ends. By itself, it neither allows nor denies.
+    pub const AUTHENTICATION: u8 = 8;
 }

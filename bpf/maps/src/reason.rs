@@ -93,6 +93,8 @@ reasons! {
     FORBIDDEN_SOURCE = 177, "Denied by LB src range check";
     /// A policy rule denies the packet.
     POLICY_DENIED_BY_DENYLIST = 181, "Policy denied by denylist";
+    /// A rule requires mTLS, and the connection has none.
+    AUTHENTICATION_REQUIRED = 189, "Authentication required";
     /// A plain packet from or to a node whose traffic has to be encrypted, or to an unknown pod of its cluster.
     UNENCRYPTED = 195, "Traffic is unencrypted";
     /// The time to live or hop limit has run out.

@@ -29,7 +29,7 @@ use crate::conntrack::{Connections, ConntrackStatus, closed_flags, is_syn, is_sy
 use crate::fragment::Fragments;
 use crate::identity::{Ipcache, is_allocated};
 use crate::packet::{Flow, Translated, protocol, tcp};
-use crate::policy::{Decision, PolicyQuery, Rules};
+use crate::policy::{Decision, PolicyQuery, Rules, lacks_authentication};
 use crate::stack::reloaded;
 
 /// Checks whether `endpoint` may send (egress) or receive (ingress) a packet, and tracks its connection.
@@ -39,7 +39,7 @@ use crate::stack::reloaded;
 ///
 /// # Errors
 /// [`Reason::POLICY_DENIED`], [`Reason::POLICY_DENIED_BY_DENYLIST`], [`Reason::CONNECTION_NOT_TRACKED`],
-/// [`Reason::INVALID_CONNECTION`], [`Reason::FRAGMENT_NOT_FOUND`], or [`Reason::INVALID_PACKET`] for an ICMP
+/// [`Reason::AUTHENTICATION_REQUIRED`], [`Reason::INVALID_CONNECTION`], [`Reason::FRAGMENT_NOT_FOUND`], or [`Reason::INVALID_PACKET`] for an ICMP
 /// error of a pod about a packet that it did not receive. With [`Reason::CONNECTION_CONFLICT`], a packet that the pod sends
 /// [needs an alias](crate::service_nat::needs_alias).
 #[inline(always)]
@@ -106,11 +106,13 @@ fn check<T: Rules + Ipcache + Connections>(
             port_prefixes: endpoint.port_prefixes,
             unused_forms,
         };
-        match tables.decide_for(&mut query, flow, direction) {
-            Decision::Allow => {}
+        let verdicts = tables.matching_for(&mut query, flow, direction);
+        match Decision::of(verdicts) {
+            Decision::Allow if !lacks_authentication(verdicts, flow, direction, peer) => {}
             // A pod may always reach itself, so it may do so through a service, too.
             _ if flow.is_hairpin() => {}
             _ if endpoint.flags & audit_flags(direction, peer) != 0 => audited = ConntrackStatus::AUDITED,
+            Decision::Allow => return Err(Reason::AUTHENTICATION_REQUIRED),
             Decision::Deny => return Err(Reason::POLICY_DENIED_BY_DENYLIST),
             Decision::NoMatch => return Err(Reason::POLICY_DENIED),
         }

@@ -10,7 +10,8 @@
 //! might be the denied ones.
 
 use landbridge_bpf_maps::{
-    BlockEntry, Direction, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
+    BlockEntry, Direction, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, Proxy,
+    identity,
 };
 
 use crate::identity::{Ipcache, cluster_of, is_allocated};
@@ -46,13 +47,13 @@ pub trait Rules {
         range_verdicts(self, question, kind)
     }
 
-    /// Calls [`decide`] with these rules and `IP_BLOCKS`, for a packet that an endpoint sees in `direction`.
+    /// Calls [`matching`] with these rules and `IP_BLOCKS`, for a packet that an endpoint sees in `direction`.
     #[inline(always)]
-    fn decide_for(&self, question: &mut PolicyQuery, flow: &Flow, direction: Direction) -> Decision
+    fn matching_for(&self, question: &mut PolicyQuery, flow: &Flow, direction: Direction) -> u8
     where
         Self: Ipcache,
     {
-        decide(self, question, |set| self.block_around_peer(set, flow, direction))
+        matching(self, question, |set| self.block_around_peer(set, flow, direction))
     }
 
     /// Calls [`verdicts`] with these rules.
@@ -162,7 +163,7 @@ impl Decision {
     #[inline(always)]
     #[must_use]
     pub const fn of(verdicts: u8) -> Self {
-        match verdicts {
+        match verdicts & !PolicyEntry::AUTHENTICATION {
             0 => Self::NoMatch,
             ALLOW => Self::Allow,
             _ if verdicts & (PolicyEntry::PROXY | PolicyVerdict::Deny as u8) == PolicyEntry::PROXY => {
@@ -181,8 +182,26 @@ impl Decision {
 #[must_use]
 pub const fn takes_proxy(verdicts: u8, is_audited: bool, may_join: bool) -> bool {
     let is_optional = verdicts & ALLOW != 0 || is_audited;
-    verdicts & (PolicyEntry::PROXY | PolicyVerdict::Deny as u8) == PolicyEntry::PROXY
-        && (!is_optional || may_join)
+    verdicts & PolicyEntry::AUTHENTICATION != 0
+        || verdicts & (PolicyEntry::PROXY | PolicyVerdict::Deny as u8) == PolicyEntry::PROXY
+            && (!is_optional || may_join)
+}
+
+/// Whether a connection cannot have mTLS: the peer is no pod, or it is a client that does not use the ports of a proxy.
+///
+/// The port only lets most plain connections end early. The proxy demands a certificate of all others.
+#[inline(always)]
+#[must_use]
+pub const fn is_plain(direction: Direction, peer: u32, client_port: u16) -> bool {
+    !is_allocated(peer) || matches!(direction, Direction::Ingress) && client_port < Proxy::FIRST_PORT
+}
+
+/// Whether the result of [`matching`] requires mTLS of a packet that cannot have it.
+#[inline(always)]
+#[must_use]
+pub const fn lacks_authentication(verdicts: u8, flow: &Flow, direction: Direction, peer: u32) -> bool {
+    verdicts & PolicyEntry::AUTHENTICATION != 0
+        && is_plain(direction, peer, u16::from_be_bytes(flow.source_port))
 }
 
 /// Combines the verdicts of all rules that match.

@@ -20,9 +20,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
-    AddressType, ClientView, ClusterId, ClusterName, ClusterService, Drains, EncryptionMode, ExportedService,
-    Identity, InvalidClusterId, IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters,
-    Node, NodeAddress, Origin, Peer, RecordError, RecordName, Rejection, WantedLabels,
+    AddressType, AuthenticationRules, ClientView, ClusterId, ClusterName, ClusterService, Drains,
+    EncryptionMode, ExportedService, Identity, InvalidClusterId, IpIdentityPair, IpPrefix, Keyspace, Kind,
+    LandbridgeRecord, MaxClusters, Node, NodeAddress, Origin, Peer, Protocol, RecordError, RecordName,
+    Rejection, TrustBundle, WantedLabels,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
@@ -117,6 +118,30 @@ pub fn admit_client_view(value: &[u8]) -> Option<ClientView> {
 pub fn admit_wanted_labels(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     let wanted = WantedLabels::decode(&WantedLabels::key().to_string(), value)?;
     Ok(WantedLabels::limited(wanted.keys, WantedLabels::MAX_KEYS).encode())
+}
+
+/// Returns the value for the copy of a peer's CAs, within the limits of [`TrustBundle`].
+///
+/// # Errors
+/// [`RecordError`] if the record is invalid.
+pub fn admit_trust_bundle(value: &[u8]) -> Result<Vec<u8>, RecordError> {
+    let mut bundle = TrustBundle::decode(&TrustBundle::key().to_string(), value)?;
+    bundle.certificates.retain(|certificate| certificate.len() <= TrustBundle::MAX_CERTIFICATE_BYTES);
+    bundle.certificates.truncate(TrustBundle::MAX_CERTIFICATES);
+    Ok(bundle.encode())
+}
+
+/// Returns the value for the copy of a peer's rules for mTLS: not too many, and only for TCP.
+///
+/// # Errors
+/// [`RecordError`] if the record is invalid.
+pub fn admit_authentication_rules(value: &[u8]) -> Result<Vec<u8>, RecordError> {
+    let mut record = AuthenticationRules::decode(&AuthenticationRules::key().to_string(), value)?;
+    record.rules.truncate(AuthenticationRules::MAX_RULES);
+    for rule in &mut record.rules {
+        rule.ports.retain(|port| port.protocol == Protocol::Tcp);
+    }
+    Ok(record.encode())
 }
 
 /// Identity and addresses that a peer may use.

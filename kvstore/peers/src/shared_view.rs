@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
-    Area, ClientView, ClusterName, Drains, StoreEndpoints, WantedLabels, certificate_request_key,
-    signed_certificate_key,
+    Area, AuthenticationRules, ClientView, ClusterName, Drains, StoreEndpoints, TrustBundle, WantedLabels,
+    certificate_request_key, signed_certificate_key,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -38,6 +38,8 @@ pub struct SharedRecords {
     pub is_current: bool,
     pub drains: SharedValue,
     pub wanted_labels: SharedValue,
+    pub trust_bundle: SharedValue,
+    pub authentication_rules: SharedValue,
     /// About the drains of this cluster.
     pub clients: SharedValue,
     pub store_endpoints: SharedValue,
@@ -110,7 +112,7 @@ fn next_pause(last: Duration, watched_for: Duration) -> Duration {
 /// Applies the events of one feed to the view.
 struct Reader<'a> {
     /// In the order of the fields of [`SharedRecords`].
-    keys: [String; 6],
+    keys: [String; 8],
     /// The first list, until it is complete.
     listed: Option<SharedRecords>,
     view: &'a watch::Sender<Option<SharedRecords>>,
@@ -121,6 +123,8 @@ impl<'a> Reader<'a> {
         let keys = [
             Drains::key(),
             WantedLabels::key(),
+            TrustBundle::key(),
+            AuthenticationRules::key(),
             ClientView::key(cluster),
             StoreEndpoints::key(),
             certificate_request_key(cluster),
@@ -154,14 +158,24 @@ impl<'a> Reader<'a> {
             let SharedRecords {
                 drains,
                 wanted_labels,
+                trust_bundle,
+                authentication_rules,
                 clients,
                 store_endpoints,
                 certificate_request,
                 signed_certificate,
                 ..
             } = records;
-            *[drains, wanted_labels, clients, store_endpoints, certificate_request, signed_certificate]
-                [index] = value;
+            *[
+                drains,
+                wanted_labels,
+                trust_bundle,
+                authentication_rules,
+                clients,
+                store_endpoints,
+                certificate_request,
+                signed_certificate,
+            ][index] = value;
         };
         match &mut self.listed {
             Some(records) => set(records),

@@ -14,6 +14,10 @@
 //! landbridge/local/peer-drains/<peer>              Drains          copy of the peer's record
 //! landbridge/shared/wanted-labels                  WantedLabels    labels of other clusters' pods that policies need
 //! landbridge/local/peer-wanted-labels/<peer>       WantedLabels    copy of the peer's record
+//! landbridge/shared/trust-bundle                   TrustBundle     CAs of the cluster's workloads
+//! landbridge/local/peer-trust-bundles/<peer>       TrustBundle     copy of the peer's record
+//! landbridge/shared/authentication-rules           AuthenticationRules   connections with other clusters that have mTLS
+//! landbridge/local/peer-authentication-rules/<peer>                copy of the peer's record
 //! landbridge/local/client-traffic                  ClientTraffic   drained peers and weights, for clients of this cluster
 //! landbridge/local/state/…                         Cilium's        identities and addresses of namespaces that are not global
 //! landbridge/local/pods/<namespace>/<pod>          LocalPod        node and identity of a pod
@@ -32,6 +36,8 @@
 //! landbridge/local/retired-keys                    RetiredKeys     those that nodes have to replace
 //! landbridge/health/<node>/report                  NodeReport      state of a node; has a lease
 //! landbridge/health/<node>/certificate             text            renewed certificate of the agent
+//! landbridge/workloads/<node>/requests             WorkloadRequests      from the node's agent, for mTLS
+//! landbridge/workloads/<node>/certificates         WorkloadCertificates  the answer
 //! landbridge/config/peers/<cluster>                Peer            a cluster that this one reads
 //! landbridge/config/peer-keys/<cluster>            encrypted       this cluster's client key for a peer
 //! landbridge/config/requested-peer-keys/<cluster>  encrypted       the same, without a certificate yet
@@ -50,6 +56,7 @@
 //! so new fields can be added. Writers and readers are both Landbridge: an unreadable record is a bug or a
 //! damaged store, and decoding returns a [`RecordError`].
 
+mod authentication;
 mod config;
 mod encryption;
 mod health;
@@ -60,6 +67,10 @@ mod shared;
 mod traffic;
 mod tunnel;
 
+pub use authentication::{
+    AuthenticationRule, AuthenticationRules, SpiffeId, TrustBundle, WorkloadCertificates, WorkloadRequest,
+    WorkloadRequests,
+};
 pub use config::{
     Grantee, Invite, Peer, certificate_authority_key, load_balancer_ips_key, load_balancer_ips_prefix,
     node_port_key, node_port_prefix, peer_key_key, peer_keys_prefix, pod_cidr_key, pod_cidr_prefix,

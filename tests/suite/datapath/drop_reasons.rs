@@ -348,8 +348,8 @@ fn every_drop_reason_occurs() {
     seen.0.insert(Reason::CONNECTION_LIMIT);
     // See `xdp`.
     seen.0.extend([Reason::PREFILTERED, Reason::PACING_HORIZON]);
-    // They need a proxy; see `dns_policies`.
-    seen.0.extend([Reason::NO_PROXY, Reason::RATE_LIMITED]);
+    // They need a proxy; see `dns_policies` and `layer7::mtls`.
+    seen.0.extend([Reason::NO_PROXY, Reason::RATE_LIMITED, Reason::AUTHENTICATION_REQUIRED]);
 
     let unseen: Vec<&str> =
         Reason::ALL.iter().filter(|reason| !seen.0.contains(reason)).map(|reason| reason.name()).collect();

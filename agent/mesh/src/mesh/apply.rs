@@ -6,7 +6,7 @@ use std::sync::Arc;
 use landbridge_kvstore_schema::{
     Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, IpOrPrefix, KeyError, Keyspace,
     Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, LocalService, NamespacedName, NumericIdentity,
-    RecordName, RetiredKeys, RoutingKey, ServiceCidrs, cluster_of_config_key,
+    RecordName, RetiredKeys, RoutingKey, ServiceCidrs, TrustBundle, cluster_of_config_key,
 };
 
 use super::hosts::KUBERNETES_API;
@@ -202,10 +202,16 @@ impl Mesh {
             return Ok(decoded.map(drop)?);
         }
         let segments: Vec<_> = parsed.segments().collect();
-        if let ["peer-drains", peer] = segments[..] {
+        if let [folder @ ("peer-drains" | "peer-trust-bundles" | "peer-authentication-rules"), peer] =
+            segments[..]
+        {
             let peer = ClusterName::new(peer)
                 .map_err(|_| ApplyError::Name { key: key.to_owned(), part: "cluster" })?;
-            return self.apply_drains(&peer, key, value);
+            return match folder {
+                "peer-drains" => self.apply_drains(&peer, key, value),
+                "peer-trust-bundles" => self.apply_trust_bundle(&peer, key, value),
+                _ => self.apply_authentication_rules(&peer, key, value),
+            };
         }
         if let ["prefilters", name] = segments[..] {
             return self.apply_prefilter(name, key, value);
@@ -230,11 +236,14 @@ impl Mesh {
     }
 
     fn apply_shared(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
-        if key != Drains::key().to_string() {
-            return Ok(());
-        }
         let cluster = self.local.cluster.clone();
-        self.apply_drains(&cluster, key, value)
+        if key == Drains::key().to_string() {
+            self.apply_drains(&cluster, key, value)
+        } else if key == TrustBundle::key().to_string() {
+            self.apply_trust_bundle(&cluster, key, value)
+        } else {
+            Ok(())
+        }
     }
 
     fn apply_drains(

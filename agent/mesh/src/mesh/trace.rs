@@ -128,6 +128,8 @@ pub enum StepKind {
     Ingress,
     /// The rules of either side for layer 7.
     Proxy,
+    /// The certificates of both sides.
+    Mtls,
 }
 
 /// Why a connection fails.
@@ -158,6 +160,7 @@ impl StepKind {
             Self::Arrival => "arrival",
             Self::Ingress => "ingress",
             Self::Proxy => "proxy",
+            Self::Mtls => "mtls",
         }
     }
 }

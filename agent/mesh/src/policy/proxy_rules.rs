@@ -1,4 +1,4 @@
-//! The rules that the node's proxy evaluates: the part of the rule sets that is about ports with rules for layer 7.
+//! The rules that the node's proxy evaluates: the part of the rule sets that is about ports with rules for layer 7 or mTLS.
 //!
 //! The programs tell it only the identity of the peer. It finds the rules with the same function as they do, so that new rules also
 //! apply to open connections.
@@ -13,14 +13,15 @@ use std::sync::Arc;
 use landbridge_bpf_maps::{
     BlockEntry, Direction, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
 };
+use landbridge_bpf_verdict::identity::{cluster_of, is_allocated};
 use landbridge_bpf_verdict::policy::matching;
 use landbridge_bpf_verdict::{Decision, PolicyQuery, Rules};
-use landbridge_kvstore_schema::{DnsPattern, IpPrefix, Layer7Rules, NamespacedName};
+use landbridge_kvstore_schema::{ClusterName, DnsPattern, IpPrefix, Layer7Rules, NamespacedName};
 use serde::{Deserialize, Serialize};
 
 use super::{PolicyLookup, PolicyName, hash};
 
-/// The rules of all pods of this node that have any for layer 7.
+/// The rules of all pods of this node that have any for layer 7, or mTLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ProxyRules {
@@ -30,6 +31,32 @@ pub struct ProxyRules {
     pub rule_sets: BTreeMap<u32, ProxyRuleSet>,
     /// Number of identity bits below the cluster ID.
     pub identity_bits: u32,
+    /// Those of this cluster and of the connected ones, by cluster ID.
+    #[serde(default)]
+    pub trust_domains: BTreeMap<u32, Arc<TrustDomain>>,
+}
+
+/// The CAs that may sign for the pods of one cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrustDomain {
+    pub cluster: ClusterName,
+    /// In PEM format. The first one signs new certificates.
+    pub cas: Vec<String>,
+}
+
+impl ProxyRules {
+    /// Returns the trust domain of a pod's identity.
+    pub fn trust_domain(&self, identity: u32) -> Option<&Arc<TrustDomain>> {
+        self.trust_domains.get(&cluster_of(identity, self.identity_bits)).filter(|_| is_allocated(identity))
+    }
+
+    /// Whether a pod has connections with mTLS.
+    pub fn needs_certificate(&self, pod: &ProxiedPod) -> bool {
+        [pod.ingress, pod.egress]
+            .iter()
+            .filter_map(|set| self.rule_sets.get(set))
+            .any(|set| set.needs_certificate)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +82,9 @@ pub struct ProxyRuleSet {
     pub ports: Vec<(u8, RangeInclusive<u16>)>,
     /// The selectors of `toFQDNs`.
     pub selectors: BTreeMap<DnsPattern, NameSelector>,
+    /// Whether any of its connections has mTLS.
+    #[serde(default)]
+    pub(super) needs_certificate: bool,
     /// Sorted by key. Each has its verdict and its positions in `lists`.
     pub(super) entries: Vec<(Key, u8, Vec<usize>)>,
     pub(super) blocks: BTreeMap<IpPrefix, [u32; 2]>,
@@ -80,6 +110,8 @@ pub struct Allowed {
     pub everything: bool,
     /// Positions in [`ProxyRuleSet::lists`].
     pub lists: BTreeSet<usize>,
+    /// The connection must have mTLS.
+    pub is_authenticated: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +126,7 @@ pub struct NameSelector {
 impl ProxyRuleSet {
     /// Returns what a connection may carry. `selectors` are the numbers that match the names of the peer's address.
     ///
-    /// `None` if no peer has rules for layer 7 at the port.
+    /// `None` if no peer has rules for layer 7 or mTLS at the port.
     pub fn find(&self, lookup: &PolicyLookup, selectors: &[u32], identity_bits: u32) -> Option<Allowed> {
         let PolicyLookup { protocol, port, direction, .. } = *lookup;
         self.ports
@@ -120,8 +152,14 @@ impl ProxyRuleSet {
             verdicts | matching(&finder, &mut query, |_| self.block_around(lookup.peer_address.into()))
         });
         let everything = verdicts & PolicyVerdict::Allow as u8 != 0;
-        let allowed = Allowed { everything, lists: finder.lists.into_inner() };
-        Some(if Decision::of(verdicts) == Decision::Allow { allowed } else { Allowed::default() })
+        let denied =
+            Allowed { is_authenticated: verdicts & PolicyEntry::AUTHENTICATION != 0, ..Allowed::default() };
+        let is_allowed = Decision::of(verdicts) == Decision::Allow;
+        Some(if is_allowed {
+            Allowed { everything, lists: finder.lists.into_inner(), ..denied }
+        } else {
+            denied
+        })
     }
 
     fn block_around(&self, address: IpAddr) -> BlockEntry {

@@ -63,6 +63,7 @@ impl PolicyContext<'_> {
                     RuleList { record: None, rules: Arc::new(Layer7Rules::Dns(dns.names.clone())) },
                 )
             });
+            let authenticated = ports(Some(&rule.authenticated_ports()));
             let mut ports = ports(rule.own_ports());
             ports.extend(named(rule));
             ports.extend(rule.icmp_types.iter().copied().map(icmp));
@@ -79,6 +80,9 @@ impl PolicyContext<'_> {
                 }
                 for ports in &ports {
                     rule_set.add_with(PolicyKey { peer, kind: kind as u8, ..*ports }, verdict, list.as_ref());
+                }
+                for ports in &authenticated {
+                    rule_set.authenticate(PolicyKey { peer, kind: kind as u8, ..*ports });
                 }
                 if rule_set.len() > self.limits.policy {
                     return None;
@@ -131,7 +135,7 @@ impl PolicyContext<'_> {
         if deny { is_covered != [false; 2] } else { (ipv4 || ipv6) && is_covered == self.pod_families }
     }
 
-    fn pods(
+    pub(super) fn pods(
         &self,
         selector: &Selector,
         deny: bool,
@@ -218,7 +222,7 @@ pub(super) fn named_port(port: &NamedPort) -> Vec<PolicyKey> {
 }
 
 /// Returns a rule key for each protocol and port prefix. The peer is still missing.
-fn ports(ports: Option<&[PolicyPort]>) -> Vec<PolicyKey> {
+pub(super) fn ports(ports: Option<&[PolicyPort]>) -> Vec<PolicyKey> {
     let Some(ports) = ports else { return vec![PolicyKey::default()] };
     let mut found = Vec::new();
     for PolicyPort { protocol, port, end_port } in ports {

@@ -38,6 +38,8 @@ pub(super) struct RuleSet {
     blocks: BTreeMap<IpPrefix, BlockEntry>,
     /// The entries of `rules` that send packets to the proxy.
     proxied: BTreeMap<PolicyKey, Proxied>,
+    /// Connections that must have mTLS, if they are allowed. `rules` need not have these keys.
+    authenticated: BTreeSet<PolicyKey>,
     /// The selectors among the peers of `rules`.
     pub(super) selectors: BTreeSet<DnsPattern>,
     port_prefixes: u16,
@@ -51,6 +53,7 @@ impl Default for RuleSet {
             by_address: AddressRules::default(),
             blocks: BTreeMap::new(),
             proxied: BTreeMap::new(),
+            authenticated: BTreeSet::new(),
             selectors: BTreeSet::new(),
             port_prefixes: 0,
             unused_forms: KeyForms::ALL,
@@ -59,6 +62,13 @@ impl Default for RuleSet {
 }
 
 impl RuleSet {
+    /// Returns the rules of a pod that no policy restricts.
+    pub(super) fn allowing_all() -> Self {
+        let mut rules = Self::default();
+        rules.add(PolicyKey { kind: PeerKind::Any as u8, ..PolicyKey::default() }, PolicyVerdict::Allow);
+        rules
+    }
+
     /// Adds a rule. If there are two rules for the same key, the one that denies stays.
     pub(super) fn add(&mut self, key: PolicyKey, verdict: PolicyVerdict) {
         if let Some(proxied) = self.proxied.get_mut(&key) {
@@ -66,6 +76,17 @@ impl RuleSet {
         }
         let entry = self.rules.entry(key).or_insert(verdict);
         *entry = verdict.max(*entry);
+        self.note_form(key);
+    }
+
+    /// Requires mTLS of the connections with a key. It does not allow them.
+    pub(super) fn authenticate(&mut self, key: PolicyKey) {
+        self.authenticated.insert(key);
+        self.note_form(key);
+        self.unused_forms.0 &= !KeyForms::PROXY.0;
+    }
+
+    fn note_form(&mut self, key: PolicyKey) {
         self.unused_forms = KeyForms(self.unused_forms.0 & !KeyForms::of(&key).0);
         if (1..PolicyKey::ONE_PORT).contains(&key.port_prefix_len) {
             self.port_prefixes |= 1 << key.port_prefix_len;
@@ -112,7 +133,7 @@ impl RuleSet {
 
     /// Returns the rules for the proxy; `None` if it gets no packets.
     pub(super) fn for_proxy(&self) -> Option<ProxyRuleSet> {
-        if self.proxied.is_empty() {
+        if self.proxied.is_empty() && self.authenticated.is_empty() {
             return None;
         }
         let lists = self.lists();
@@ -120,8 +141,12 @@ impl RuleSet {
             let own = self.proxied.get(key).into_iter().flat_map(|proxied| &proxied.lists);
             own.filter_map(|list| lists.binary_search(&list).ok()).collect()
         };
-        let ports: BTreeSet<_> =
-            self.proxied.keys().map(|key| (key.protocol, ports_of(key).into_inner())).collect();
+        let ports: BTreeSet<_> = self
+            .proxied
+            .keys()
+            .chain(&self.authenticated)
+            .map(|key| (key.protocol, ports_of(key).into_inner()))
+            .collect();
         let is_needed = |(key, _): &(&PolicyKey, u8)| {
             let (first, last) = ports_of(key).into_inner();
             ports.iter().any(|(protocol, (start, end))| {
@@ -130,6 +155,8 @@ impl RuleSet {
         };
         let entries =
             self.verdicts().filter(is_needed).map(|(key, verdict)| (key_of(key), verdict, positions(key)));
+        let mut entries: Vec<_> = entries.collect();
+        entries.sort_by_key(|(key, ..)| *key);
         let selectors = self.selectors.iter().map(|selector| {
             let number = number_of(selector);
             let keys =
@@ -143,7 +170,8 @@ impl RuleSet {
             (selector.clone(), NameSelector { number, ports: hash(&ports.collect::<Vec<_>>()) })
         });
         Some(ProxyRuleSet {
-            entries: entries.collect(),
+            entries,
+            needs_certificate: !self.authenticated.is_empty(),
             selectors: selectors.collect(),
             lists: lists.iter().copied().cloned().collect(),
             ports: ports.iter().map(|(protocol, (first, last))| (*protocol, *first..=*last)).collect(),
@@ -155,7 +183,11 @@ impl RuleSet {
 
     /// The values of the `POLICY` map.
     fn verdicts(&self) -> impl Iterator<Item = (&PolicyKey, u8)> {
-        self.rules.iter().map(|(key, verdict)| (key, self.with_proxy(key, *verdict)))
+        let of_mtls = |key| if self.authenticated.contains(key) { PolicyEntry::AUTHENTICATION } else { 0 };
+        let others = self.authenticated.iter().filter(|key| !self.rules.contains_key(key));
+        let rules =
+            self.rules.iter().map(move |(key, verdict)| (key, self.with_proxy(key, *verdict) | of_mtls(key)));
+        rules.chain(others.map(|key| (key, PolicyEntry::AUTHENTICATION)))
     }
 
     fn verdict_of(&self, key: &PolicyKey) -> u8 {
@@ -179,9 +211,9 @@ impl RuleSet {
         self.rules.keys()
     }
 
-    /// Number of rules.
+    /// Number of rules. One with mTLS counts twice.
     pub(super) fn len(&self) -> usize {
-        self.rules.len()
+        self.rules.len() + self.authenticated.len()
     }
 
     pub(super) fn extend(&mut self, other: &Self) {
@@ -193,6 +225,9 @@ impl RuleSet {
             if proxied.is_none_or(|proxied| proxied.allows_all) {
                 self.add(*key, *verdict);
             }
+        }
+        for key in &other.authenticated {
+            self.authenticate(*key);
         }
         self.selectors.extend(other.selectors.iter().cloned());
         self.by_address.extend(&other.by_address);

@@ -4,8 +4,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use socket2::SockRef;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -19,24 +18,26 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same after the proxy has begun to stop. Resolvers send A and AAAA right after each other.
 const LAST_CALL: Duration = Duration::from_millis(200);
 
-/// Answers the queries of a connection until it is idle.
-pub(crate) async fn serve(
+/// Answers the queries of a connection until it is idle. `connect` opens one to the server.
+pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     proxy: Rc<DnsProxy>,
     stream: TcpStream,
     packet: Intercepted,
+    connect: impl AsyncFn() -> io::Result<S>,
     stop: CancellationToken,
 ) {
     proxy.count_open(1);
-    if let Err(error) = converse(&proxy, stream, packet, &stop).await {
+    if let Err(error) = converse(&proxy, stream, packet, &connect, &stop).await {
         debug!(%error, client = %packet.client, "connection closed");
     }
     proxy.count_open(-1);
 }
 
-async fn converse(
+async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
     proxy: &DnsProxy,
     mut stream: TcpStream,
     packet: Intercepted,
+    connect: &impl AsyncFn() -> io::Result<S>,
     stop: &CancellationToken,
 ) -> io::Result<()> {
     let mut server = None;
@@ -58,7 +59,8 @@ async fn converse(
             Action::Reply(reply) => reply,
             Action::Forward(question) => {
                 let asked =
-                    timeout(SERVER_TIMEOUT, ask(proxy, &mut server, &packet, &question, &query)).await;
+                    timeout(SERVER_TIMEOUT, ask(proxy, (&mut server, connect), &packet, &question, &query))
+                        .await;
                 asked
                     .ok()
                     .and_then(Result::ok)
@@ -71,14 +73,14 @@ async fn converse(
 }
 
 /// Returns the answer for the client. `server` keeps the connection after a success.
-async fn ask(
+async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
     proxy: &DnsProxy,
-    server: &mut Option<TcpStream>,
+    (server, connect): (&mut Option<S>, &impl AsyncFn() -> io::Result<S>),
     packet: &Intercepted,
     question: &Question,
     query: &[u8],
 ) -> io::Result<Vec<u8>> {
-    let exchange = async |mut stream: TcpStream| {
+    let exchange = async |mut stream: S| {
         write(&mut stream, query).await?;
         io::Result::Ok((read(&mut stream).await?, stream))
     };
@@ -88,10 +90,7 @@ async fn ask(
     {
         exchanged
     } else {
-        let stream = packet.connect().await?;
-        // A reset frees the port at once. A pod has only a few thousand.
-        SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
-        exchange(stream).await?
+        exchange(connect().await?).await?
     };
     if answer.first_chunk::<2>() != query.first_chunk() {
         return Err(io::ErrorKind::InvalidData.into());
@@ -105,13 +104,14 @@ async fn ask(
     Ok(answer)
 }
 
-async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut message = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut message).await?;
     Ok(message)
 }
 
-async fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
     let len = u16::try_from(message.len()).map_err(io::Error::other)?;
-    stream.write_all(&[&len.to_be_bytes(), message].concat()).await
+    stream.write_all(&[&len.to_be_bytes(), message].concat()).await?;
+    stream.flush().await
 }

@@ -62,6 +62,15 @@ pub enum Details {
     Unknown {
         is_tls: bool,
     },
+    /// A handshake of mTLS, with the SPIFFE IDs of both pods.
+    Authenticated {
+        client: String,
+        server: String,
+    },
+    /// A rule requires mTLS, and the handshake has failed.
+    Unauthenticated {
+        reason: String,
+    },
     /// The connection was closed at once, because its client or its server has too many.
     Overloaded,
 }
@@ -243,9 +252,15 @@ impl Recorder {
         }
     }
 
-    /// Notes a connection beyond a quota.
-    pub(super) fn refuse(&mut self, connection: Intercepted) {
-        let (time, verdict, details) = (SystemTime::now(), Verdict::Denied, Details::Overloaded);
+    /// Notes a verdict on a connection as a whole.
+    pub(super) fn note(
+        &mut self,
+        connection: Intercepted,
+        is_allowed: bool,
+        details: impl FnOnce() -> Details,
+    ) {
+        let (time, verdict) =
+            (SystemTime::now(), if is_allowed { Verdict::Allowed } else { Verdict::Denied });
         if self.take_room(connection.pod(), verdict, Instant::now()) {
             self.push(RequestEvent {
                 time,
@@ -253,7 +268,7 @@ impl Recorder {
                 verdict,
                 policies: Vec::new(),
                 rule: None,
-                details,
+                details: details(),
                 response: None,
             });
         }

@@ -1,4 +1,4 @@
-//! HTTP/1 and HTTP/2 without TLS, with gRPC and WebSocket.
+//! HTTP/1 and HTTP/2, with gRPC and WebSocket.
 //!
 //! ```text
 //! client ─► hyper ─► request (pure): normalise, decide ─┬─► upstream ─► server
@@ -247,7 +247,7 @@ impl Session {
             request.extensions_mut().remove::<OnUpgrade>().filter(|_| request::wants_tunnel(&request));
         let upgrade = upgrade.map(|upgrade| (upgrade, head, request.headers().clone()));
         let is_connect = request.method() == hyper::Method::CONNECT;
-        let mut response = self.upstream.send(&self.connection.packet, request, upgrade.is_some()).await?;
+        let mut response = self.upstream.send(&self.connection, request, upgrade.is_some()).await?;
         if opens_tunnel(response.status(), is_connect) {
             self.open_tunnel(upgrade.ok_or(Failure::Refuse(Refusal::BadResponse))?, &mut response, None);
         } else {
@@ -271,11 +271,14 @@ impl Session {
                 client.io.into_inner().into_parts(client.read_buf),
                 (server.io.into_inner().into_inner(), server.read_buf),
             ];
+            let is_plain = matches!(sides[1].0, Transport::Left(_));
             let is_allowed = |access: &Access| {
                 let of_backend = backend.map(|backend| session.connection.rules().for_backend(&backend));
                 let access = of_backend.as_ref().unwrap_or(access);
                 let is_of_gateway = backend.is_none() && session.connection.routes.is_some();
-                is_of_gateway || !access.is_enforced() || head.allows_tunnel(access, &headers)
+                let lacks_mtls = backend.is_some() && access.is_authenticated && is_plain;
+                is_of_gateway
+                    || !lacks_mtls && (!access.is_enforced() || head.allows_tunnel(access, &headers))
             };
             session.connection.tunnel(sides, is_allowed).await.ok()
         });

@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -27,6 +26,7 @@ use self::message::Topic;
 use self::request::{Checked, Header, Reply, TOPIC_AUTHORIZATION_FAILED};
 use super::events::Pending;
 use super::quota::{Permit, Resource};
+use super::transport::{Transport, reset, socket};
 use super::{Connection, Details, KafkaDetails, Outcome};
 use crate::rules::{Access, Verdict};
 
@@ -60,9 +60,10 @@ struct Frames<R> {
 }
 
 /// `first` are the bytes that were read from the client.
-pub(super) async fn serve(connection: &Connection, mut client: TcpStream, first: BytesMut) -> io::Result<()> {
-    let mut broker = connection.packet.connect().await.inspect_err(|_| super::reset(&client))?;
-    let ((from_client, to_client), (from_broker, to_broker)) = (client.split(), broker.split());
+pub(super) async fn serve(connection: &Connection, client: Transport, first: BytesMut) -> io::Result<()> {
+    let broker = connection.connect().await.inspect_err(|_| reset(socket(&client)))?;
+    let ((from_client, to_client), (from_broker, to_broker)) =
+        (tokio::io::split(client), tokio::io::split(broker));
     let (queue, open) = mpsc::channel(MAX_OPEN);
     let requests = requests(connection, Frames { reader: from_client, buffer: first }, to_broker, queue);
     let responses =
@@ -190,7 +191,7 @@ async fn write_frame(writer: &mut (impl AsyncWrite + Unpin), pieces: &[Bytes]) -
         let written = writer.write_vectored(rest).await?;
         IoSlice::advance_slices(&mut rest, written);
     }
-    Ok(())
+    writer.flush().await
 }
 
 impl<R: AsyncRead + Unpin> Frames<R> {
@@ -262,7 +263,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             rest -= chunk.len();
             chunk.clear();
             if rest == 0 {
-                return Ok(());
+                return writer.flush().await;
             }
             if self.reader.read_buf(&mut (&mut chunk).limit(rest)).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());

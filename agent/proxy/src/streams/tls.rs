@@ -7,10 +7,10 @@ use bytes::BytesMut;
 use landbridge_agent_mesh::RuleList;
 use landbridge_kvstore_schema::DnsPattern;
 use rustls::server::Acceptor;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
+use super::transport::Transport;
 use super::{Connection, Details};
 use crate::rules::{Access, Verdict};
 
@@ -23,7 +23,7 @@ const MAX_HELLO_BYTES: usize = 64 << 10;
 
 pub(super) async fn serve(
     connection: &Connection,
-    mut client: TcpStream,
+    mut client: Transport,
     mut hello: BytesMut,
 ) -> io::Result<()> {
     let name = timeout(HELLO_TIMEOUT, Box::pin(read_name(&mut client, &mut hello))).await??;
@@ -33,7 +33,8 @@ pub(super) async fn serve(
     if connection.begin(&access, rule.map(|(list, pattern)| (list, pattern as _)), details).verdict
         == Verdict::Denied
     {
-        return client.write_all(&ACCESS_DENIED).await;
+        client.write_all(&ACCESS_DENIED).await?;
+        return client.shutdown().await;
     }
     let is_allowed = |access: &Access| !access.is_enforced() || allowing(access, name.as_deref()).is_some();
     connection.connect_tunnel(client, hello.freeze(), is_allowed).await
@@ -44,7 +45,10 @@ fn allowing<'a>(access: &'a Access, name: Option<&'a str>) -> Option<(&'a RuleLi
 }
 
 /// Reads until the `ClientHello` is complete. Returns its name in lower case; `None` if it has none, or is invalid.
-pub(super) async fn read_name(client: &mut TcpStream, hello: &mut BytesMut) -> io::Result<Option<String>> {
+pub(super) async fn read_name(
+    client: &mut (impl AsyncRead + Unpin),
+    hello: &mut BytesMut,
+) -> io::Result<Option<String>> {
     let (mut acceptor, mut given) = (Acceptor::default(), 0);
     while given < MAX_HELLO_BYTES {
         if given == hello.len() && client.read_buf(hello).await? == 0 {

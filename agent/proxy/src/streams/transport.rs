@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
-pub(super) type Transport = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub(crate) type Transport = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 pub(super) const fn plain(stream: TcpStream) -> Transport {
     Either::Left(stream)

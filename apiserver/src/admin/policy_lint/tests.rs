@@ -199,7 +199,7 @@ fn names_need_a_rule_for_dns_that_allows_them() {
 #[test]
 fn each_gap_is_listed_with_who_loses_what() {
     let found = findings(&cilium("x", "{endpointSelector: {matchLabels: {app: web}}, egress: [
-        {toEndpoints: [{matchLabels: {app: db}}], authentication: {mode: required}, toPorts: [
+        {toEndpoints: [{matchLabels: {app: db}}], authentication: {mode: test-always-fail}, toPorts: [
           {ports: [{port: '53', protocol: UDP}], listener: {}, originatingTLS: {}}, {ports: [{port: '80'}]}]}],
         ingress: [{fromEntities: [world], toPorts: [{ports: [{port: '9092'}], terminatingTLS: {}}]}],
         ingressDeny: [{fromGroups: [{}]}]}"), "");

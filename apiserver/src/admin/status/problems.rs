@@ -107,7 +107,7 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
         }
         if report.proxy == landbridge_kvstore_schema::ProxyState::Stopped {
             problems.push(&checks::PROXY, format!(
-                "node {node}: the proxy does not run, so that traffic with rules for DNS, HTTP, TLS or Kafka is dropped, and services \
+                "node {node}: the proxy does not run, so that traffic with mTLS or with rules for DNS, HTTP, TLS or Kafka is dropped, and services \
                  are balanced per connection; see the logs of landbridge-proxy and of the agent"
             ));
         }

@@ -8,6 +8,7 @@
 //! peer.
 
 mod addresses;
+mod authentication;
 #[cfg(test)]
 mod crds;
 mod hosts;
@@ -37,6 +38,7 @@ use crate::objects::{FieldError, FieldPath, NamedPolicy, PolicyKind, PolicyName,
 use crate::objects::fields::addresses;
 use addresses::CidrRule;
 pub(super) use addresses::address_range;
+use authentication::Authentication;
 use icmp::icmp_types;
 use names::names;
 use ports::ports;
@@ -114,6 +116,7 @@ struct IngressRule {
     to_ports: Option<Vec<Value>>,
     #[schemars(with = "Option<Vec<icmp::IcmpRule>>")]
     icmps: Option<Vec<Value>>,
+    authentication: Option<Authentication>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -140,6 +143,7 @@ struct EgressRule {
     to_ports: Option<Vec<Value>>,
     #[schemars(with = "Option<Vec<icmp::IcmpRule>>")]
     icmps: Option<Vec<Value>>,
+    authentication: Option<Authentication>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -176,6 +180,7 @@ struct DirectionRule {
     names: (&'static str, Option<Vec<Value>>),
     to_ports: Option<Vec<Value>>,
     icmps: Option<Vec<Value>>,
+    authentication: Option<Authentication>,
 }
 
 /// The other side of the traffic in a rule.
@@ -199,6 +204,7 @@ impl From<IngressRule> for DirectionRule {
             names: ("fromFQDNs", None),
             to_ports: rule.to_ports,
             icmps: rule.icmps,
+            authentication: rule.authentication,
         }
     }
 }
@@ -215,6 +221,7 @@ impl From<EgressRule> for DirectionRule {
             names: ("toFQDNs", rule.to_fqdns),
             to_ports: rule.to_ports,
             icmps: rule.icmps,
+            authentication: rule.authentication,
         }
     }
 }
@@ -463,7 +470,11 @@ impl DirectionRule {
         if rules.is_empty() || !peers.is_empty() || !references.is_empty() {
             rules.push(PolicyRule { peers: names_peers.then_some(peers), names, references, ..rule });
         }
-        Ok(rules.into_iter().flat_map(|rule| with_ports(rule, ports.clone())).collect())
+        let rules = rules.into_iter().flat_map(|rule| with_ports(rule, ports.clone())).collect();
+        match self.authentication {
+            Some(authentication) => authentication.apply(&path.field("authentication"), rules, warnings),
+            None => Ok(rules),
+        }
     }
 }
 

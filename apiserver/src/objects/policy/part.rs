@@ -15,8 +15,7 @@ use serde_path_to_error::Segment;
 use crate::objects::{FieldError, FieldPath, Warnings};
 
 /// Fields of Cilium's policies that are no typing mistakes.
-const NOT_SUPPORTED: [&str; 10] = [
-    "authentication",
+const NOT_SUPPORTED: [&str; 9] = [
     "fromGroups",
     "fromRequires",
     "l7proto",

@@ -10,7 +10,8 @@ use landbridge_apiserver::pki::{Certificate, CertificateFiles, KeyRequest, Pki};
 use landbridge_apiserver::store::revocation::revoke;
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::{
-    ClientKey, ClusterName, LandbridgeRecord, NodeReport, ObjectName, StoreEndpoints,
+    ClientKey, ClusterName, LandbridgeRecord, LocalPod, NamespacedName, NodeReport, ObjectName,
+    StoreEndpoints, TrustBundle, WorkloadCertificates, WorkloadRequest, WorkloadRequests,
 };
 use landbridge_lab::wait_until_async;
 
@@ -51,6 +52,53 @@ async fn a_certificate_for_a_peer_is_renewed_before_it_expires() {
         (requests.is_empty() && answers.is_empty()).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_gets_certificates_only_for_its_own_pods() {
+    let paris = Cluster::start("paris", 1).await;
+    let pod = |name, node| {
+        format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, namespace: shop, labels: {{app: {name}}}}}, spec: {{nodeName: {node}}}}}"
+        )
+    };
+    fs::write(paris.manifest("pods.yaml"), [pod("here", "paris1"), pod("far", "paris2")].join("\n---\n"))
+        .unwrap();
+    let agent = paris.store_as("agent-paris1");
+    let identity = async |name: &str| {
+        let key = format!("landbridge/local/pods/shop/{name}");
+        let found = wait_until_async("the pod", async || agent.get(&key).await.ok()?).await;
+        LocalPod::decode(&key, &found.value).unwrap().identity
+    };
+    let (here, far, request) =
+        (identity("here").await, identity("far").await, KeyRequest::new().unwrap().request);
+    let [own, other] = ["paris1", "paris2"].map(|node| ObjectName::new(node).unwrap());
+    let ask = async |identity, name| {
+        let request =
+            WorkloadRequest { pod: NamespacedName::new("shop", name).unwrap(), request: request.clone() };
+        let record = WorkloadRequests { requests: [(identity, request)].into() }.encode();
+        agent.put(&WorkloadRequests::key(&other).to_string(), record.clone(), None).await.unwrap_err();
+        let revision = agent.put(&WorkloadRequests::key(&own).to_string(), record, None).await.unwrap();
+        wait_until_async("the answer", async || {
+            let found = agent.get(&WorkloadCertificates::key(&own).to_string()).await.unwrap()?;
+            let mut answer = WorkloadCertificates::decode("", &found.value).unwrap();
+            answer.certificates.remove(&identity).filter(|_| answer.revision == revision)
+        })
+        .await
+    };
+    assert_eq!(ask(far, "far").await.unwrap_err(), "the node has no such pod");
+    assert_eq!(ask(far, "here").await.unwrap_err(), "the pod has another identity");
+    let signed = Certificate::from_pem(&ask(here, "here").await.unwrap()).unwrap();
+    let (key, now) = (TrustBundle::key().to_string(), SystemTime::now());
+    let bundle = wait_until_async("the CA", async || agent.get(&key).await.unwrap()).await;
+    let cas = TrustBundle::decode(&key, &bundle.value).unwrap().certificates;
+    signed.check_signed_by(&Certificate::from_pem(&cas[0]).unwrap(), now).unwrap();
+    assert!(signed.answers(&request).unwrap());
+
+    // Another replica has the same CA, and it is not that of the store.
+    let pki = Pki::load(&paris.args.data_dir.join("pki"), &ClusterName::new("paris").unwrap(), now).unwrap();
+    assert_eq!(pki.workload_cas(), cas);
+    signed.check_signed_by(&pki.ca(), now).unwrap_err();
 }
 
 #[tokio::test(flavor = "multi_thread")]

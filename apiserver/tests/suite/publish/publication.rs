@@ -361,6 +361,35 @@ fn a_cluster_asks_for_labels_of_other_clusters_while_policies_need_them() {
 }
 
 #[test]
+fn peers_learn_only_the_rules_with_mtls_that_concern_them() {
+    let policy = |rule: &str| {
+        format!(
+            "{{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {{name: p, namespace: shop}}, spec: \
+             {{endpointSelector: {{}}, ingress: [{{authentication: {{mode: required}}, {rule}}}]}}}}"
+        )
+    };
+    let (mut content, mut publication) = (Content::new(), restarted(&Content::new()));
+    let mut shared = |rule: &str| {
+        publication.set_objects(objects(&policy(rule)), Allocations::default());
+        apply(&mut content, all_writes(&mut publication));
+        let record = content.get("landbridge/shared/authentication-rules");
+        let ports = record
+            .map(|record| serde_json::from_slice::<Value>(record).unwrap()["rules"][0]["ports"].clone());
+        let own: Policy = serde_json::from_slice(&content["landbridge/local/policies/shop/p"]).unwrap();
+        (ports, own.ingress.unwrap().len(), publication.problems().count())
+    };
+    let in_lyon = "fromEndpoints: [{matchLabels: {io.cilium.k8s.policy.cluster: lyon}}]";
+    let tcp = |port: Value| Some(json!([{"protocol": "TCP", "port": port}]));
+    assert_eq!(shared(&format!("{in_lyon}, toPorts: [{{ports: [{{port: '80'}}]}}]")), (tcp(80.into()), 1, 0));
+    assert_eq!(shared("fromEndpoints: [{}]"), (None, 1, 0));
+    assert_eq!(
+        shared(&format!("{in_lyon}, toPorts: [{{ports: [{{port: http}}]}}]")),
+        (tcp(Value::Null), 1, 0)
+    );
+    assert_eq!(shared(&in_lyon.replace("lyon", "lyon, pod-template-hash: x")), (None, 0, 1));
+}
+
+#[test]
 fn an_unreadable_policy_isolates_pods_until_it_is_readable() {
     let name = PolicyName {
         kind: PolicyKind::Kubernetes,

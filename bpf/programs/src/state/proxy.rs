@@ -9,12 +9,12 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Direction, Endpoint, KeyForms, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, PolicySet,
+    Direction, Endpoint, KeyForms, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, PolicyEntry, PolicySet,
     Proxy, ProxyBudget, identity,
 };
 use landbridge_bpf_verdict::{
     ConntrackStatus, Decision, Flow, Fragments, PolicyQuery, conntrack::is_syn, packet::protocol,
-    policy::takes_proxy,
+    policy::{lacks_authentication, takes_proxy},
 };
 
 use crate::config::cluster_shift;
@@ -171,7 +171,11 @@ pub extern "C" fn apply_proxy_rules(
     if direction != OUT && peer == identity::HOST {
         return checked;
     }
-    let verdicts = verdicts_of(pod, flow, peer, direction) as u8;
+    let mut verdicts = verdicts_of(pod, flow, peer, direction) as u8;
+    // Only audit mode lets such a packet come so far.
+    if lacks_authentication(verdicts, flow, if direction == OUT { Direction::Egress } else { Direction::Ingress }, peer) {
+        verdicts &= !PolicyEntry::AUTHENTICATION;
+    }
     let is_tcp = flow.protocol == protocol::TCP;
     if !takes_proxy(
         verdicts,

@@ -14,7 +14,7 @@ use landbridge_bpf_maps::{
     Reason, identity,
 };
 use landbridge_bpf_verdict::{
-    Decision, Flow, Ipcache, PolicyQuery, Rules, identity as addresses,
+    Flow, Ipcache, PolicyQuery, Rules, identity as addresses,
     ipcache::{self, Lookup},
     policy::matching,
     range_verdict, range_verdicts, sender, verdicts,
@@ -133,8 +133,8 @@ impl Rules for Maps {
     }
 
     #[inline(always)]
-    fn decide_for(&self, query: &mut PolicyQuery, flow: &Flow, direction: Direction) -> Decision {
-        Decision::of(matching_global(query, flow, direction as u32) as u8)
+    fn matching_for(&self, query: &mut PolicyQuery, flow: &Flow, direction: Direction) -> u8 {
+        matching_global(query, flow, direction as u32) as u8
     }
 
     #[inline(always)]

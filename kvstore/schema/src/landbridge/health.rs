@@ -87,6 +87,9 @@ pub struct NodeReport {
     /// Validity of the agent's client certificate for the store. `None` without one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<Validity>,
+    /// Validity of the certificate for mTLS that expires first. `None` if no pod of the node needs one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub workload_certificate: Option<Validity>,
     /// Serial number of the CA that the agent uses: it trusts the CA, which has signed the certificate.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub used_ca: String,

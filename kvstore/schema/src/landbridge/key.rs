@@ -5,6 +5,7 @@
 //! landbridge/local/…          written by the publisher; read by agents
 //! landbridge/health/<node>/…  the report is written by the agent of the node, with a lease; read by agents and
 //!                             apiservers
+//! landbridge/workloads/<node>/…  requests of the node's agent for certificates, and the answers; both have a lease
 //! landbridge/config/…         written and read by apiservers
 //! landbridge/lock/…           written and read by apiservers
 //! ```
@@ -28,6 +29,8 @@ pub enum Area {
     Local,
     /// Reports, each written by the agent of its node; read by this cluster's agents and by apiservers.
     Health,
+    /// Certificates of workloads: requested by the agent of a node, and signed by the publisher.
+    Workloads,
     /// Written and read by apiservers.
     Config,
     /// Written and read by apiservers.
@@ -35,7 +38,8 @@ pub enum Area {
 }
 
 impl Area {
-    pub const ALL: [Self; 5] = [Self::Shared, Self::Local, Self::Health, Self::Config, Self::Lock];
+    pub const ALL: [Self; 6] =
+        [Self::Shared, Self::Local, Self::Health, Self::Workloads, Self::Config, Self::Lock];
 
     /// The segment of the key for this area.
     pub const fn as_str(self) -> &'static str {
@@ -43,6 +47,7 @@ impl Area {
             Self::Shared => "shared",
             Self::Local => "local",
             Self::Health => "health",
+            Self::Workloads => "workloads",
             Self::Config => "config",
             Self::Lock => "lock",
         }

@@ -292,7 +292,13 @@ fn any_rule(random: &mut Rng) -> (PolicyKey, PolicyEntry) {
         reserved: [0; 3],
     };
     // The model has no proxy.
-    (key, PolicyEntry { verdict: verdict & !PolicyEntry::PROXY, ..PolicyEntry::default() })
+    (
+        key,
+        PolicyEntry {
+            verdict: verdict & !(PolicyEntry::PROXY | PolicyEntry::AUTHENTICATION),
+            ..PolicyEntry::default()
+        },
+    )
 }
 
 /// A connection that exists already. Its age is not close to any lifetime, so that the clock does not matter.

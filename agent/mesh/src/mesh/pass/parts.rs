@@ -192,7 +192,8 @@ impl Mesh {
             with_rules(&HOST).map(|rules| Endpoint { interface: Endpoint::HOST_INTERFACE, flags, ..rules });
         let endpoints = pods.chain(host.map(|host| (Endpoint::HOST_KEY, host)));
         let endpoints = endpoints.collect();
-        self.proxy_rules = Arc::new(self.policies.proxy_rules(&endpoints, self.identity_bits()));
+        self.proxy_rules =
+            Arc::new(self.policies.proxy_rules(&endpoints, self.identity_bits(), self.trust_domains()));
         self.hosts.exemptions = host.map(|_| self.exemptions(&self.policies, topology)).unwrap_or_default();
         self.hosts.node_addresses = self.addresses_of_hosts(topology);
         (endpoints, policy)

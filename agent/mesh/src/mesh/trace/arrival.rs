@@ -53,8 +53,8 @@ impl Mesh {
             }
         });
         steps.extend(
-            endpoint.and_then(|endpoint| {
-                self.proxy_step((&endpoint, Direction::Ingress), packet, sender, request)
+            endpoint.iter().flat_map(|endpoint| {
+                self.proxy_steps((endpoint, Direction::Ingress), packet, sender, request)
             }),
         );
         steps

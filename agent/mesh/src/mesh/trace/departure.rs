@@ -127,7 +127,7 @@ impl Mesh {
                     );
                 }
                 way.steps.push(step);
-                way.steps.extend(self.proxy_step(
+                way.steps.extend(self.proxy_steps(
                     (&endpoint, Direction::Egress),
                     &way.packet,
                     peer,

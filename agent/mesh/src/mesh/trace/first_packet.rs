@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use landbridge_bpf_maps::{
     Address, BlockEntry, ConnectionKey, Direction, Endpoint, Exemption, FragmentKey, FragmentPorts,
-    IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, PolicySet, Reason, ServiceKey, identity,
+    IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, PolicySet, Proxy, Reason, ServiceKey, identity,
 };
 use landbridge_bpf_verdict::packet::{IcmpKind, protocol, tcp};
 use landbridge_bpf_verdict::{
@@ -124,6 +124,8 @@ impl FirstPacket {
             destination,
             origin: source,
             destination_port: if is_icmp { [0; 2] } else { port },
+            // If a rule requires mTLS, the client's proxy opens the connection.
+            source_port: if protocol == protocol::TCP { Proxy::FIRST_PORT.to_be_bytes() } else { [0; 2] },
             policy_port: port,
             protocol,
             policy_protocol: protocol,

@@ -165,6 +165,11 @@ impl Mesh {
             let advice = format!("a deny rule wins over all others: change {names} in cluster {own}");
             return (format!("denied by {names}"), Obstacle { policies, ..obstacle(advice) });
         }
+        if reason == Reason::AUTHENTICATION_REQUIRED {
+            let advice = format!("let the rules with authentication in cluster {own} select only pods");
+            let text = format!("{subject} requires mTLS at this port, and only pods have certificates");
+            return (text, Obstacle { policies, ..obstacle(advice) });
+        }
         let labels = self.identity_labels(lookup.peer);
         let shift = self.identity_bits();
         let text = if is_cluster_only(lookup.peer, shift) {

@@ -1,23 +1,62 @@
-//! The verdict of the proxy on a request.
+//! The verdict of the proxy on a connection with mTLS, and on a request.
 
 use landbridge_bpf_maps::{Direction, Endpoint, Reason, identity};
-use landbridge_kvstore_schema::Layer7Rules;
+use landbridge_bpf_verdict::identity::{cluster_of, is_allocated};
+use landbridge_kvstore_schema::{Layer7Rules, SpiffeId};
 
 use super::{FirstPacket, Obstacle, Step, StepKind};
-use crate::{Mesh, PolicyLookup, Request, RequestTarget, RuleList};
+use crate::{Allowed, Mesh, PolicyLookup, ProxyRuleSet, Request, RequestTarget, RuleList};
 
 /// Rules that a step lists.
 const MAX_LISTED: usize = 5;
 
 impl Mesh {
-    /// Checks a request against the layer 7 rules of a pod. Returns `None` if no such rule applies to the connection.
-    pub(super) fn proxy_step(
+    /// Returns what the proxy does for a pod, if it gets the connection.
+    pub(super) fn proxy_steps(
         &self,
         (endpoint, direction): (&Endpoint, Direction),
         packet: &FirstPacket,
         peer: u32,
         request: Option<&Request>,
-    ) -> Option<Step> {
+    ) -> Vec<Step> {
+        let Some((set, allowed)) = self.proxy_rules_of((endpoint, direction), packet, peer) else {
+            return Vec::new();
+        };
+        let mtls =
+            (allowed.is_authenticated && is_allocated(peer)).then(|| self.mtls_step(endpoint.identity, peer));
+        let mut steps =
+            Vec::from_iter(mtls.into_iter().chain(self.request_step(endpoint, (set, &allowed), request)));
+        if direction == Direction::Egress {
+            steps.reverse();
+        }
+        steps
+    }
+
+    fn mtls_step(&self, own: u32, peer: u32) -> Step {
+        let [own_id, peer_id] = [own, peer].map(|identity| {
+            let id = self.identity_labels(identity).and_then(SpiffeId::of);
+            id.map_or_else(|| format!("identity {identity}"), |id| id.to_string())
+        });
+        let Some(untrusted) =
+            [own, peer].into_iter().find(|identity| self.proxy_rules.trust_domain(*identity).is_none())
+        else {
+            return Step::passed(
+                StepKind::Mtls,
+                format!("the proxy presents {own_id}, and expects {peer_id}"),
+            );
+        };
+        let cluster = self.cluster_name(cluster_of(untrusted, self.identity_bits()));
+        let text = format!("a rule requires mTLS, but cluster {cluster} publishes no CA for its pods");
+        let advice = "a cluster with Cilium or an earlier Landbridge has no mTLS: leave it out of the rule with authentication";
+        Step::failed(StepKind::Mtls, Some(Reason::AUTHENTICATION_REQUIRED), text, advice)
+    }
+
+    fn proxy_rules_of(
+        &self,
+        (endpoint, direction): (&Endpoint, Direction),
+        packet: &FirstPacket,
+        peer: u32,
+    ) -> Option<(&ProxyRuleSet, Allowed)> {
         let (set, pod, peer_address) = match direction {
             Direction::Ingress if peer == identity::HOST => return None,
             Direction::Ingress => (endpoint.ingress, packet.destination, packet.source),
@@ -32,7 +71,16 @@ impl Mesh {
             port: packet.port.to_be_bytes(),
         };
         let set = self.proxy_rules.rule_sets.get(&set.0)?;
-        let allowed = set.find(&lookup, &[], self.identity_bits())?;
+        Some((set, set.find(&lookup, &[], self.identity_bits())?))
+    }
+
+    /// Checks a request against the layer 7 rules of a pod. Returns `None` if no such rule applies to the connection.
+    fn request_step(
+        &self,
+        endpoint: &Endpoint,
+        (set, allowed): (&ProxyRuleSet, &Allowed),
+        request: Option<&Request>,
+    ) -> Option<Step> {
         let lists: Vec<&RuleList> =
             allowed.lists.iter().map(|at| &set.lists[*at]).filter(|list| list.record.is_some()).collect();
         lists.first()?;

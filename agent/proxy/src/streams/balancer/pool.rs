@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::{BackendTls, Replay};
 use crate::sockets::Intercepted;
 use crate::streams::lock;
+use crate::streams::mtls::Authenticator;
 use crate::streams::server_stream::ServerStream;
 use crate::streams::transport::{Transport, plain, socket};
 
@@ -39,6 +40,8 @@ const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 pub(in crate::streams) enum Dial {
     /// In the name of a pod.
     AsClient,
+    /// Likewise, to a backend that needs mTLS.
+    WithMtls(Arc<Authenticator>),
     AsGateway(Option<Arc<BackendTls>>),
 }
 
@@ -66,13 +69,19 @@ pub(in crate::streams) enum Fault {
 
 #[derive(Default)]
 pub(super) struct Pool {
+    /// Those without mTLS, and those with it. A rule for it can come and go at any time.
+    connections: [Connections; 2],
+    pub(super) unreachable: CancellationToken,
+    /// Ends all connections.
+    pub(super) lost: CancellationToken,
+}
+
+#[derive(Default)]
+struct Connections {
     /// With the time of their last response. Its body may still be on its way.
     http1: Mutex<Vec<(http1::SendRequest<Replay>, Instant)>>,
     /// Locked while a connection is opened, so that a burst of requests needs only one.
     http2: tokio::sync::Mutex<Vec<(http2::SendRequest<Replay>, Stream)>>,
-    pub(super) unreachable: CancellationToken,
-    /// Ends all connections.
-    pub(super) lost: CancellationToken,
 }
 
 /// Each request on a connection of HTTP/2 holds a clone.
@@ -128,14 +137,14 @@ impl Pool {
                 *stream = Some(count);
                 (sender.try_send_request(request).await, is_new)
             } else {
-                let idle = self.idle_http1();
+                let idle = self.connections(to.1).idle_http1();
                 let is_new = idle.is_none();
                 let mut sender = match idle {
                     Some(sender) => sender,
                     None => self.in_time(connect_timeout, self.open_http1(to)).await?,
                 };
                 let sent = sender.try_send_request(request).await;
-                lock(&self.http1).extend(sent.is_ok().then(|| (sender, Instant::now())));
+                lock(&self.connections(to.1).http1).extend(sent.is_ok().then(|| (sender, Instant::now())));
                 (sent, is_new)
             };
             let mut error = match sent {
@@ -164,10 +173,16 @@ impl Pool {
 
     /// Closes connections after their open requests: all, or those of HTTP/1 that are idle for too long.
     pub(super) fn close(&self, now: Instant, all: bool) {
-        lock(&self.http1).retain(|(_, since)| !all && now < *since + IDLE_TIMEOUT);
-        if let Ok(mut connections) = self.http2.try_lock() {
-            connections.retain(|(sender, _)| !all && !sender.is_closed());
+        for Connections { http1, http2 } in &self.connections {
+            lock(http1).retain(|(_, since)| !all && now < *since + IDLE_TIMEOUT);
+            if let Ok(mut connections) = http2.try_lock() {
+                connections.retain(|(sender, _)| !all && !sender.is_closed());
+            }
         }
+    }
+
+    fn connections(&self, dial: &Dial) -> &Connections {
+        &self.connections[usize::from(matches!(dial, Dial::WithMtls(_)))]
     }
 
     async fn in_time<T>(
@@ -177,12 +192,6 @@ impl Pool {
     ) -> Result<T, Fault> {
         let opened = self.unreachable.run_until_cancelled(timeout(limit, opening)).await;
         opened.and_then(Result::ok).unwrap_or(Err(Fault::Unanswered))
-    }
-
-    fn idle_http1(&self) -> Option<http1::SendRequest<Replay>> {
-        let mut all = lock(&self.http1);
-        let at = all.iter().rposition(|(sender, _)| sender.is_ready())?;
-        Some(all.remove(at).0)
     }
 
     async fn open_http1(&self, to: (&Intercepted, &Dial)) -> Result<http1::SendRequest<Replay>, Fault> {
@@ -201,7 +210,7 @@ impl Pool {
         &self,
         to: (&Intercepted, &Dial),
     ) -> Result<(http2::SendRequest<Replay>, Stream, bool), Fault> {
-        let mut all = self.http2.lock().await;
+        let mut all = self.connections(to.1).http2.lock().await;
         all.retain(|(sender, _)| !sender.is_closed());
         if let Some((sender, streams)) =
             all.iter().find(|(_, streams)| Arc::strong_count(streams) <= MAX_STREAMS as usize)
@@ -222,21 +231,31 @@ impl Pool {
     }
 }
 
-async fn connect((packet, dial): (&Intercepted, &Dial)) -> Result<Transport, Fault> {
-    let fault = |error: io::Error| {
-        if error.kind() == io::ErrorKind::TimedOut { Fault::Unanswered } else { Fault::Refused }
-    };
-    let stream = if matches!(dial, Dial::AsClient) {
-        packet.connect().await
-    } else {
-        packet.connect_as_gateway().await
-    };
-    let stream = stream.map_err(fault)?;
-    SockRef::from(&stream).set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT)).map_err(fault)?;
-    match dial {
-        Dial::AsGateway(Some(tls)) => tls.connect(stream).await.map_err(|_| Fault::Handshake),
-        _ => Ok(plain(stream)),
+impl Connections {
+    fn idle_http1(&self) -> Option<http1::SendRequest<Replay>> {
+        let mut all = lock(&self.http1);
+        let at = all.iter().rposition(|(sender, _)| sender.is_ready())?;
+        Some(all.remove(at).0)
     }
+}
+
+async fn connect((packet, dial): (&Intercepted, &Dial)) -> Result<Transport, Fault> {
+    let fault = |error: io::Error| match error.kind() {
+        io::ErrorKind::TimedOut => Fault::Unanswered,
+        io::ErrorKind::PermissionDenied => Fault::Handshake,
+        _ => Fault::Refused,
+    };
+    let stream = match dial {
+        Dial::AsClient => plain(packet.connect().await.map_err(fault)?),
+        Dial::WithMtls(authenticator) => Box::pin(authenticator.connect(packet)).await.map_err(fault)?.0,
+        Dial::AsGateway(None) => plain(packet.connect_as_gateway().await.map_err(fault)?),
+        Dial::AsGateway(Some(tls)) => tls
+            .connect(packet.connect_as_gateway().await.map_err(fault)?)
+            .await
+            .map_err(|_| Fault::Handshake)?,
+    };
+    SockRef::from(socket(&stream)).set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT)).map_err(fault)?;
+    Ok(stream)
 }
 
 impl<F: Future + Send + 'static> Executor<F> for UntilLost {

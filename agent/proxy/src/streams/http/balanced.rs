@@ -22,6 +22,7 @@ use super::request::{self, Refusal};
 use super::upstream::Failure;
 use super::{Error, Exchange, Kind, Reply, Session, opens_tunnel};
 use crate::rules::Access;
+use crate::sockets::Intercepted;
 use crate::streams::balancer::{Dial, Fault, Replay};
 use crate::streams::gateway::Way;
 
@@ -60,10 +61,7 @@ impl Session {
             };
             let backend = attempt.backend();
             let packet = attempt.packet((*source, self.connection.packet.client.port()).into());
-            let access = match dial {
-                Dial::AsClient => self.connection.rules().for_backend(&packet),
-                Dial::AsGateway(_) => Access::everything(),
-            };
+            let (access, with_mtls) = self.access_to(&packet, dial);
             let mut sent = parts.clone();
             let (mut exchange, head, refusal) = self.begin(packet, &access, &mut sent, has_two_lengths);
             if let Some(refusal) = refusal {
@@ -77,7 +75,10 @@ impl Session {
             }
             let can_repeat = || !is_last && body.can_repeat();
             let of_try = after(settings.try_timeout_millis).filter(|_| is_idempotent && !is_last);
-            let sending = attempt.send((&packet, dial), request, is_last, || is_idempotent && can_repeat());
+            let sending =
+                attempt.send((&packet, with_mtls.as_ref().unwrap_or(dial)), request, is_last, || {
+                    is_idempotent && can_repeat()
+                });
             let sent = match deadline.into_iter().chain(of_try).min() {
                 Some(limit) => timeout_at(limit, sending).await.unwrap_or(Err(Fault::Timeout)),
                 None => sending.await,
@@ -128,6 +129,17 @@ impl Session {
             }
             tried.push(backend);
         }
+    }
+
+    /// Returns what the client may send to a backend, and the way there if that needs mTLS.
+    pub(super) fn access_to(&self, backend: &Intercepted, dial: &Dial) -> (Access, Option<Dial>) {
+        // The connections of a Gateway pass the programs like those of a pod.
+        let is_gateway = matches!(dial, Dial::AsGateway(_));
+        let access =
+            if is_gateway { Access::everything() } else { self.connection.rules().for_backend(backend) };
+        let with_mtls =
+            access.is_authenticated.then(|| Dial::WithMtls(Arc::clone(&self.connection.authenticator)));
+        (access, with_mtls)
     }
 
     /// Reports a request that goes to no backend.

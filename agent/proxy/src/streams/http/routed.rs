@@ -146,13 +146,13 @@ impl Session {
             let _open = caller.admit(caller.frontend().source.settings.max_requests)?;
             let (mut attempt, (mut parts, body)) = (caller.select(&[], false)?, request.into_parts());
             let packet = attempt.packet((source, 0).into());
-            if matches!(dial, Dial::AsClient) {
-                let access = session.connection.rules().for_backend(&packet);
-                (!access.is_enforced() || request::check(&access, &mut parts, false).rule.is_some())
-                    .then_some(())?;
-            }
+            let (access, with_mtls) = session.access_to(&packet, &dial);
+            (!access.is_enforced() || request::check(&access, &mut parts, false).rule.is_some())
+                .then_some(())?;
             let response = attempt
-                .send((&packet, &dial), Request::from_parts(parts, body), false, || false)
+                .send((&packet, &with_mtls.unwrap_or(dial)), Request::from_parts(parts, body), false, || {
+                    false
+                })
                 .await
                 .ok()?;
             attempt.count_response(response.status().is_server_error());

@@ -13,9 +13,8 @@ use tracing::debug;
 
 use super::request::Refusal;
 use super::{Error, MAX_HEAD_BYTES, SEND_BUFFER_BYTES};
-use crate::sockets::Intercepted;
+use crate::streams::Connection;
 use crate::streams::server_stream::ServerStream;
-use crate::streams::transport::plain;
 
 pub(super) struct Upstream {
     /// Those of HTTP/2, for a stream and for the connection.
@@ -76,15 +75,15 @@ impl Upstream {
     /// Sends a request. If the connection ends before any byte of it is written, it takes a new one.
     pub(super) async fn send(
         &self,
-        packet: &Intercepted,
+        client: &Connection,
         request: Request<Incoming>,
         may_upgrade: bool,
     ) -> Result<Response<Incoming>, Failure> {
         let is_http2 = request.version() == Version::HTTP_2;
         self.state.is_upgraded.store(may_upgrade, Relaxed);
-        let sent = match self.try_send(packet, request).await? {
+        let sent = match self.try_send(client, request).await? {
             Err(mut error) => match error.take_message() {
-                Some(request) => Box::pin(self.try_send(packet, request)).await?,
+                Some(request) => Box::pin(self.try_send(client, request)).await?,
                 None => Err(error),
             },
             sent => sent,
@@ -94,7 +93,7 @@ impl Upstream {
 
     async fn try_send(
         &self,
-        packet: &Intercepted,
+        client: &Connection,
         request: Request<Incoming>,
     ) -> Result<Result<Response<Incoming>, TrySendError<Request<Incoming>>>, Failure> {
         let mut known = self.sender.lock().await;
@@ -105,8 +104,8 @@ impl Upstream {
         };
         let sender = match known.take() {
             Some(sender) if is_usable => sender,
-            _ => Box::pin(self.connect(packet, request.version())).await.map_err(|error| {
-                debug!(%error, server = %packet.server, "cannot connect");
+            _ => Box::pin(self.connect(client, request.version())).await.map_err(|error| {
+                debug!(%error, server = %client.packet.server, "cannot connect");
                 self.state.ended.notify_one();
                 Failure::Refuse(Refusal::Unreachable)
             })?,
@@ -122,8 +121,8 @@ impl Upstream {
     }
 
     /// The task of the connection ends with its sender and its last response.
-    async fn connect(&self, packet: &Intercepted, version: Version) -> Result<Sender, Error> {
-        let (stream, state) = (packet.connect().await?, Arc::clone(&self.state));
+    async fn connect(&self, client: &Connection, version: Version) -> Result<Sender, Error> {
+        let (stream, state) = (client.connect().await?, Arc::clone(&self.state));
         state.is_connected.store(true, Relaxed);
         if version == Version::HTTP_2 {
             let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -138,7 +137,7 @@ impl Upstream {
         }
         let mut builder = http1::Builder::new();
         builder.writev(false).preserve_header_case(true).max_buf_size(MAX_HEAD_BYTES as usize);
-        let (sender, connection) = builder.handshake(TokioIo::new(ServerStream::new(plain(stream)))).await?;
+        let (sender, connection) = builder.handshake(TokioIo::new(ServerStream::new(stream))).await?;
         tokio::spawn(state.drive(connection.with_upgrades()));
         Ok(Sender::Http1(sender))
     }

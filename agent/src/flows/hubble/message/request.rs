@@ -18,7 +18,7 @@ pub(super) const fn protocol_name(event: &RequestEvent) -> &'static str {
     match event.details {
         Details::Http(_) => "HTTP",
         Details::Kafka(_) => "Kafka",
-        Details::Tls { .. } => "TLS",
+        Details::Tls { .. } | Details::Authenticated { .. } | Details::Unauthenticated { .. } => "TLS",
         Details::Unknown { .. } | Details::Overloaded => "Unknown L7",
     }
 }
@@ -39,6 +39,8 @@ pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flo
         (.., Details::Unknown { is_tls: true }) => {
             "TLS, which hides the requests from the rules of this port".to_owned()
         }
+        (.., Details::Authenticated { client, server }) => format!("mTLS from {client} to {server}"),
+        (.., Details::Unauthenticated { reason }) => format!("no mTLS: {reason}"),
         (.., Details::Overloaded) => {
             "the client or the server has too many connections through the proxy".to_owned()
         }
@@ -46,6 +48,9 @@ pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flo
     };
     let kind = if latency.is_some() { L7FlowType::Response } else { L7FlowType::Request };
     let latency_ns = latency.map_or(0, |latency| latency.as_nanos().try_into().unwrap_or(u64::MAX));
+    if matches!(event.details, Details::Authenticated { .. }) {
+        message.set_auth_type(flow::AuthType::Spire);
+    }
     message.set_type(FlowType::L7);
     message.l7 = Some(Layer7 { r#type: kind.into(), latency_ns, dns: None, http, kafka });
     if latency.is_some() {

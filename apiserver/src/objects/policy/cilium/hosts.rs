@@ -39,13 +39,13 @@ pub(super) fn read_rule(
         (rule.names, rule.dns) = (Vec::new(), None);
     }
     for rules in policy.ingress.iter_mut().chain(&mut policy.egress) {
-        rules.retain(|rule| rule.layer7.is_none());
+        rules.retain(|rule| rule.layer7.is_none() && !rule.is_authenticated);
     }
     warn_about_names(path, rule, warnings);
     Some(policy)
 }
 
-/// Nodes have neither a proxy for their requests, nor names for their ports.
+/// Nodes have no proxy, and no names for their ports.
 fn warn_about_names(path: &FieldPath, spec: &Value, warnings: &mut Warnings) {
     let elements = |path: &FieldPath, parent: &'_ Value, field: &str| -> Vec<(FieldPath, Value)> {
         let list = parent[field].as_array().into_iter().flatten().enumerate();
@@ -72,6 +72,9 @@ fn warn_about_names(path: &FieldPath, spec: &Value, warnings: &mut Warnings) {
         }
     }
     for (path, rule) in ["ingress", "egress"].into_iter().flat_map(|field| elements(path, spec, field)) {
+        if rule["authentication"]["mode"] == "required" {
+            warn(path.field("authentication"), "authentication is", Effect::RuleAllowsNothing);
+        }
         for (path, ports) in elements(&path, &rule, "toPorts") {
             let lists = [&ports["rules"]["http"], &ports["rules"]["kafka"], &ports["serverNames"]];
             if lists.iter().any(|list| list.as_array().is_some_and(|list| !list.is_empty())) {

@@ -89,12 +89,16 @@ pub struct PolicyRule {
     /// The rule allows only these requests, over TCP. In a record, it is then inside of a rule that allows nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub layer7: Option<Arc<Layer7Rules>>,
+    /// The connections of the rule must have mTLS, whatever other rules allow. Its ports are for TCP, and its peers are pods or
+    /// entities. In a record, it is inside of a rule that allows nothing, too.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_authenticated: bool,
     /// Further peers, which depend on other objects. The apiserver replaces them before it publishes the rule.
     #[serde(skip)]
     pub references: Vec<PeerReference>,
 }
 
-/// Hides rules with [`PolicyRule::layer7`] from agents of earlier versions, which would allow all requests.
+/// Hides rules with [`PolicyRule::layer7`] or mTLS from agents of earlier versions, which would allow too much.
 mod stored {
     use std::borrow::Cow;
 
@@ -108,6 +112,8 @@ mod stored {
         plain: Cow<'a, PolicyRule>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         proxied: Option<Cow<'a, PolicyRule>>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        authenticated: Option<Cow<'a, PolicyRule>>,
     }
 
     #[expect(clippy::ref_option, reason = "serde passes the field")]
@@ -118,9 +124,14 @@ mod stored {
         let nothing =
             PolicyRule { peers: Some(Vec::new()), ports: Some(Vec::new()), ..PolicyRule::default() };
         let stored = rules.as_ref().map(|rules| {
-            let stored = rules.iter().map(|rule| match rule.layer7 {
-                Some(_) => Rule { plain: Cow::Borrowed(&nothing), proxied: Some(Cow::Borrowed(rule)) },
-                None => Rule { plain: Cow::Borrowed(rule), proxied: None },
+            let stored = rules.iter().map(|rule| {
+                let own = Cow::Borrowed(rule);
+                let hidden = Rule { plain: Cow::Borrowed(&nothing), proxied: None, authenticated: None };
+                match (rule.is_authenticated, &rule.layer7) {
+                    (true, _) => Rule { authenticated: Some(own), ..hidden },
+                    (false, Some(_)) => Rule { proxied: Some(own), ..hidden },
+                    (false, None) => Rule { plain: own, ..hidden },
+                }
             });
             stored.collect::<Vec<_>>()
         });
@@ -132,7 +143,10 @@ mod stored {
     ) -> Result<Option<Vec<PolicyRule>>, D::Error> {
         let stored = Option::<Vec<Rule<'_>>>::deserialize(deserializer)?;
         Ok(stored.map(|rules| {
-            rules.into_iter().map(|rule| rule.proxied.unwrap_or(rule.plain).into_owned()).collect()
+            rules
+                .into_iter()
+                .map(|rule| rule.authenticated.or(rule.proxied).unwrap_or(rule.plain).into_owned())
+                .collect()
         }))
     }
 }

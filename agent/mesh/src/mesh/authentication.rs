@@ -1,0 +1,73 @@
+//! What the node needs for mTLS: the CAs of all clusters, and a certificate for each identity of its pods that has such connections.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use landbridge_kvstore_schema::{
+    AuthenticationRules, ClusterName, LandbridgeRecord as _, NamespacedName, TrustBundle,
+};
+
+use super::Mesh;
+use crate::{ApplyError, TrustDomain};
+
+/// The certificates that the node should have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WantedCertificates {
+    /// By numeric identity, one of the pods that have it.
+    pub pods: BTreeMap<u32, NamespacedName>,
+    /// The CA that signs, in PEM format. Empty until the cluster has published it.
+    pub ca: String,
+}
+
+impl Mesh {
+    /// As of the last pass.
+    pub fn wanted_certificates(&self) -> WantedCertificates {
+        let rules = &self.proxy_rules;
+        let mut pods = BTreeMap::new();
+        for (address, pod) in rules.pods.iter().filter(|(_, pod)| rules.needs_certificate(pod)) {
+            // The apiserver signs only for a pod that still has a record.
+            if let Some(endpoint) = self.endpoints.get(address)
+                && (self.pods.contains_key(&endpoint.pod) || !pods.contains_key(&pod.identity))
+            {
+                pods.insert(pod.identity, endpoint.pod.clone());
+            }
+        }
+        let own = self.policies.authentication.trust_domain(&self.local.cluster).filter(|_| !pods.is_empty());
+        WantedCertificates { pods, ca: own.and_then(|own| own.cas.first()).cloned().unwrap_or_default() }
+    }
+
+    /// A peer has an ID only while it is connected.
+    pub(super) fn trust_domains(&self) -> BTreeMap<u32, Arc<TrustDomain>> {
+        let domains = self.clusters().filter_map(|(cluster, records)| {
+            Some((
+                records.id()?.get().into(),
+                Arc::clone(self.policies.authentication.trust_domain(cluster)?),
+            ))
+        });
+        domains.collect()
+    }
+
+    pub(super) fn apply_trust_bundle(
+        &mut self,
+        cluster: &ClusterName,
+        key: &str,
+        value: Option<&[u8]>,
+    ) -> Result<(), ApplyError> {
+        let decoded = value.map(|value| TrustBundle::decode(key, value)).transpose();
+        self.policies.authentication.set_bundle(cluster, decoded.clone().ok().flatten());
+        self.note_policies();
+        Ok(decoded.map(drop)?)
+    }
+
+    pub(super) fn apply_authentication_rules(
+        &mut self,
+        peer: &ClusterName,
+        key: &str,
+        value: Option<&[u8]>,
+    ) -> Result<(), ApplyError> {
+        let decoded = value.map(|value| AuthenticationRules::decode(key, value)).transpose();
+        self.policies.authentication.set_rules(peer, decoded.clone().ok().flatten());
+        self.note_policies();
+        Ok(decoded.map(drop)?)
+    }
+}

@@ -1,0 +1,214 @@
+//! Keeps a certificate for each identity of this node's pods that has connections with mTLS.
+//!
+//! ```text
+//! reconciler ─► identities ─► new keys ─► requests ─► apiserver ─► certificates ─► certificates.json ─► proxy
+//! ```
+//!
+//! - Keys are made here, and never leave the node. Each renewal has a new one.
+//! - The file outlives the agent. So a restart needs no apiserver, and the proxy needs no agent.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, anyhow};
+use landbridge_agent_mesh::WantedCertificates;
+use landbridge_kvstore_client::{FeedEvent, KvClient};
+use landbridge_kvstore_schema::{
+    LandbridgeRecord as _, NamespacedName, ObjectName, Validity, WorkloadCertificates, WorkloadRequest,
+    WorkloadRequests,
+};
+use landbridge_proxy::control::{Svid, Svids};
+use rcgen::KeyPair;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use super::client_certificate::{ClientCertificate, seconds};
+use super::request_for;
+use crate::host::files;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The first pause after a failure. It doubles up to [`CHECK_INTERVAL`].
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request stays in the store.
+const REQUEST_TTL: Duration = Duration::from_secs(30);
+
+/// What the node reports.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct WorkloadState {
+    /// That of the certificate that expires first.
+    pub(crate) validity: Option<Validity>,
+    pub(crate) problem: Option<String>,
+}
+
+pub(crate) struct WorkloadCertificateKeeper {
+    store: KvClient,
+    node: ObjectName,
+    file: PathBuf,
+    /// `None` until the agent has read the store.
+    wanted: watch::Receiver<Option<WantedCertificates>>,
+    state: watch::Sender<WorkloadState>,
+    /// The content of the file.
+    held: Svids,
+}
+
+impl WorkloadCertificateKeeper {
+    pub(crate) fn new(
+        (store, node): (KvClient, ObjectName),
+        file: PathBuf,
+    ) -> (Self, watch::Sender<Option<WantedCertificates>>, watch::Receiver<WorkloadState>) {
+        let ((sender, wanted), (state, reported)) =
+            (watch::channel(None), watch::channel(WorkloadState::default()));
+        let held =
+            fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+        (Self { store, node, file, wanted, state, held }, sender, reported)
+    }
+
+    pub(crate) async fn run(mut self) -> ! {
+        let mut pause = FIRST_PAUSE;
+        loop {
+            let wanted = self.wanted.borrow_and_update().clone();
+            let updated = if let Some(wanted) = &wanted { self.update(wanted).await } else { Ok(()) };
+            let problem = updated.err().map(|error| format!("{error:#}"));
+            let is_failing = problem.is_some();
+            // The first failure is often a pod whose labels have just changed.
+            self.report(problem.filter(|_| pause > FIRST_PAUSE));
+            pause = if is_failing { (2 * pause).min(CHECK_INTERVAL) } else { FIRST_PAUSE };
+            if let Ok(Err(_)) =
+                timeout(if is_failing { pause } else { CHECK_INTERVAL }, self.wanted.changed()).await
+            {
+                // The reconciler has ended, and its error is the one to report.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    fn report(&self, problem: Option<String>) {
+        let all = self.held.values().filter_map(|svid| ClientCertificate::parse(&svid.certificate, "").ok());
+        let validity = all.map(|parsed| parsed.validity).min_by_key(|validity| validity.until);
+        let before = self.state.send_replace(WorkloadState { validity, problem: problem.clone() });
+        if let Some(problem) = problem.filter(|_| before.problem.is_none()) {
+            warn!(problem, "certificates for mTLS are not up to date, retrying");
+        }
+    }
+
+    /// Fails if a certificate is still missing or due afterwards.
+    async fn update(&mut self, wanted: &WantedCertificates) -> anyhow::Result<()> {
+        let mut svids = self.held.clone();
+        svids.retain(|identity, _| wanted.pods.contains_key(identity));
+        let asked = due(&svids, wanted, SystemTime::now());
+        let mut answers = if asked.is_empty() { Ok(BTreeMap::new()) } else { self.request(&asked).await };
+        for (identity, svid) in answers.iter().flatten() {
+            svids.extend(svid.as_ref().ok().map(|svid| (*identity, svid.clone())));
+        }
+        if svids != self.held {
+            files::replace(&self.file, &serde_json::to_vec(&svids)?, 0o600).with_context(|| {
+                format!("cannot write the certificates for mTLS to {}", self.file.display())
+            })?;
+            info!(certificates = svids.len(), "updated the certificates for mTLS");
+            self.held = svids;
+        }
+        let Some((identity, pod)) = due(&self.held, wanted, SystemTime::now()).pop_first() else {
+            return Ok(());
+        };
+        let reason = match answers.as_mut().map(|answers| answers.remove(&identity)) {
+            Err(error) => format!("{error:#}"),
+            Ok(Some(Err(refusal))) => refusal,
+            Ok(Some(Ok(_))) => {
+                "the new one is not valid here; compare the clocks of node and apiserver".to_owned()
+            }
+            Ok(None) => "it waits for its turn".to_owned(),
+        };
+        let effect = if self.held.contains_key(&identity) { "cannot renew its" } else { "has no" };
+        Err(anyhow!("pod {pod} {effect} certificate for mTLS: {reason}"))
+    }
+
+    /// Returns for each identity its new certificate and key, or why the apiserver has refused it.
+    async fn request(
+        &self,
+        pods: &BTreeMap<u32, &NamespacedName>,
+    ) -> anyhow::Result<BTreeMap<u32, Result<Svid, String>>> {
+        let (mut keys, mut record) = (BTreeMap::new(), WorkloadRequests::default());
+        for (&identity, &pod) in pods.iter().take(WorkloadRequests::MAX_REQUESTS) {
+            let key = KeyPair::generate()?;
+            record
+                .requests
+                .insert(identity, WorkloadRequest { pod: pod.clone(), request: request_for(&key)? });
+            keys.insert(identity, key.serialize_pem());
+        }
+        let mut feed = self.store.feed(&WorkloadCertificates::key(&self.node).to_string());
+        let lease = self.store.keep_lease(REQUEST_TTL).await?;
+        let revision = self
+            .store
+            .put(&WorkloadRequests::key(&self.node).to_string(), record.encode(), Some(lease.id()))
+            .await?;
+        let answered = async {
+            loop {
+                if let FeedEvent::Upsert(found) = feed.next().await?
+                    && let Ok(answer) = WorkloadCertificates::decode(&found.key, &found.value)
+                    && answer.revision == revision
+                {
+                    return Some(answer.certificates);
+                }
+            }
+        };
+        let answers = timeout(ANSWER_TIMEOUT, answered)
+            .await
+            .ok()
+            .flatten()
+            .context("no apiserver answers; see its log")?;
+        let svids = answers.into_iter().filter_map(|(identity, answer)| {
+            let key = keys.remove(&identity)?;
+            Some((identity, answer.map(|certificate| Svid { certificate, key })))
+        });
+        Ok(svids.collect())
+    }
+}
+
+/// Returns the identities whose certificate is missing, is near its end, or is not of the CA that signs now.
+fn due<'a>(
+    held: &Svids,
+    wanted: &'a WantedCertificates,
+    now: SystemTime,
+) -> BTreeMap<u32, &'a NamespacedName> {
+    let is_current = |svid: &Svid| {
+        ClientCertificate::parse(&svid.certificate, &wanted.ca).is_ok_and(|parsed| {
+            !parsed.validity.is_due_for_renewal(seconds(now))
+                && (parsed.used_ca.is_some() || wanted.ca.is_empty())
+        })
+    };
+    let pods = wanted.pods.iter().filter(|(identity, _)| !held.get(identity).is_some_and(is_current));
+    pods.map(|(identity, pod)| (*identity, pod)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer};
+
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_renewed_after_two_thirds_of_its_time_and_when_the_ca_changes() {
+        let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_790_000_000);
+        let [(ca, issuer), (other_ca, _)] = [(); 2].map(|()| {
+            let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            (params.self_signed(&key).unwrap().pem(), Issuer::new(params, key))
+        });
+        let mut params = CertificateParams::default();
+        (params.not_before, params.not_after) = (start.into(), (start + Duration::from_hours(24)).into());
+        let certificate = params.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap().pem();
+        let held = Svids::from([(1, Svid { certificate, key: String::new() })]);
+        let due_at = |hours, ca: &str| {
+            let pods = [1, 2].map(|identity| (identity, NamespacedName::new("shop", "web").unwrap())).into();
+            let wanted = WantedCertificates { pods, ca: ca.to_owned() };
+            Vec::from_iter(due(&held, &wanted, start + Duration::from_hours(hours)).into_keys())
+        };
+        assert_eq!(due_at(15, &ca), [2]);
+        assert_eq!(due_at(16, &ca), [1, 2]);
+        assert_eq!(due_at(1, &other_ca), [1, 2]);
+    }
+}

@@ -1,0 +1,145 @@
+//! Signs the certificates of pods for mTLS, and publishes their CAs. Only the publisher does that.
+//!
+//! ```text
+//! agent ─► landbridge/workloads/<node>/requests ─► is the pod on this node, with this identity? ─► …/<node>/certificates
+//! ```
+//!
+//! Only the agent of a node can write its requests, so the key proves who asks.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use landbridge_daemon::chain;
+use landbridge_kvstore_client::{Backoff, ClientError, FeedEvent, KeyValue, KvClient};
+use landbridge_kvstore_schema::{
+    Area, Identity, Keyspace, Labels, LandbridgeRecord as _, LocalPod, NumericIdentity, ObjectName, Origin,
+    RecordName, SpiffeId, TrustBundle, WorkloadCertificates, WorkloadRequest, WorkloadRequests,
+};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{debug, warn};
+
+use crate::pki::Pki;
+
+/// How long an agent can read an answer. It asks again sooner.
+const ANSWER_TTL: Duration = Duration::from_mins(1);
+/// A replaced CA stays trusted for so long, so that agents can get new certificates.
+const RETIREMENT: Duration = Duration::from_mins(1);
+/// How often the bundle is compared with the store, which may have lost its data.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(crate) struct WorkloadIssuer {
+    pub(crate) pki: Arc<Pki>,
+    pub(crate) store: KvClient,
+    pub(crate) origin: Origin,
+}
+
+impl WorkloadIssuer {
+    /// Works while this replica publishes. Runs until the future is dropped, or the publisher has ended.
+    pub(crate) async fn run(self, mut is_publisher: watch::Receiver<bool>) {
+        while is_publisher.wait_for(|is_publisher| *is_publisher).await.is_ok() {
+            tokio::select! {
+                () = self.publish_cas() => return,
+                () = self.answer_requests() => return,
+                _ = is_publisher.wait_for(|is_publisher| !is_publisher) => {}
+            }
+        }
+    }
+
+    async fn publish_cas(&self) {
+        let (mut authority, mut backoff) = (self.pki.authority(), Backoff::default());
+        let mut retired_at = Instant::now() + RETIREMENT;
+        loop {
+            if let Err(error) = self.write_bundle(Instant::now() < retired_at).await {
+                warn!(error = chain(&error), "cannot publish the CA of workloads, retrying");
+                sleep(backoff.failed()).await;
+                continue;
+            }
+            backoff = Backoff::default();
+            tokio::select! {
+                Ok(()) = authority.changed() => retired_at = Instant::now() + RETIREMENT,
+                () = sleep_until(Instant::now() + CHECK_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn write_bundle(&self, keeps_former: bool) -> Result<(), ClientError> {
+        let key = TrustBundle::key().to_string();
+        let stored =
+            self.store.get(&key).await?.and_then(|found| TrustBundle::decode(&key, &found.value).ok());
+        let (stored, mut certificates) = (stored.unwrap_or_default().certificates, self.pki.workload_cas());
+        let former: Vec<_> =
+            stored.iter().filter(|ca| keeps_former && !certificates.contains(ca)).cloned().collect();
+        certificates.extend(former);
+        certificates.truncate(TrustBundle::MAX_CERTIFICATES);
+        if certificates != stored {
+            self.store.put(&key, TrustBundle { certificates }.encode(), None).await?;
+        }
+        Ok(())
+    }
+
+    async fn answer_requests(&self) {
+        let mut feed = self.store.feed(Area::Workloads.prefix().as_str());
+        while let Some(event) = feed.next().await {
+            if let FeedEvent::Upsert(record) = event
+                && let Some(node) = WorkloadRequests::node_of(&record.key)
+                && let Err(error) = self.answer(&node, &record).await
+            {
+                // The agent asks again.
+                warn!(%node, error = chain(&error), "cannot answer a request for certificates of pods");
+            }
+        }
+    }
+
+    async fn answer(&self, node: &ObjectName, record: &KeyValue) -> Result<(), ClientError> {
+        let requests = WorkloadRequests::decode(&record.key, &record.value).unwrap_or_default().requests;
+        let mut answer =
+            WorkloadCertificates { revision: record.mod_revision, ..WorkloadCertificates::default() };
+        for (identity, WorkloadRequest { pod, request }) in
+            requests.iter().take(WorkloadRequests::MAX_REQUESTS)
+        {
+            let found = self.store.get(&LocalPod::key(pod).to_string()).await?;
+            let found = found.and_then(|found| LocalPod::decode(&found.key, &found.value).ok());
+            let labels = self.labels(NumericIdentity(*identity)).await?;
+            let signed = entitlement(node, *identity, found.as_ref(), labels.as_ref())
+                .map_err(str::to_owned)
+                .and_then(|id| {
+                    self.pki
+                        .sign_workload_request((*identity, &id), request, SystemTime::now())
+                        .map_err(|error| chain(&error))
+                });
+            debug!(%node, %pod, identity, refusal = signed.as_ref().err(), "request for the certificate of a pod");
+            answer.certificates.insert(*identity, signed);
+        }
+        let lease = self.store.keep_lease(ANSWER_TTL).await?;
+        self.store
+            .put(&WorkloadCertificates::key(node).to_string(), answer.encode(), Some(lease.id()))
+            .await
+            .map(drop)
+    }
+
+    async fn labels(&self, identity: NumericIdentity) -> Result<Option<Labels>, ClientError> {
+        let Origin { keyspace, cluster_id } = self.origin.clone();
+        for keyspace in [keyspace.clone(), Keyspace::private(keyspace.cluster)] {
+            if let Some(found) = self.store.get(&keyspace.key(&RecordName::Identity(identity))).await? {
+                let decoded = Identity::decode(&Origin { keyspace, cluster_id }, identity, &found.value);
+                return Ok(decoded.ok().map(|identity| identity.labels().clone()));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the ID that a node may have for an identity, or why it may have none. `pod` is the one that it names.
+fn entitlement(
+    node: &ObjectName,
+    identity: u32,
+    pod: Option<&LocalPod>,
+    labels: Option<&Labels>,
+) -> Result<SpiffeId, &'static str> {
+    let pod = pod.filter(|pod| pod.node == *node).ok_or("the node has no such pod")?;
+    let labels = labels.filter(|_| pod.identity == identity).ok_or("the pod has another identity")?;
+    SpiffeId::of(labels).ok_or(
+        "identities leave out the service account: let --identity-labels include io.cilium.k8s.policy.serviceaccount",
+    )
+}

@@ -1,0 +1,271 @@
+//! Records for mTLS between workloads: which connections have it, which CAs sign, and how a node gets certificates.
+//!
+//! ```text
+//! policies ─► AuthenticationRules ─► copy in each peer ─► the other end of a connection expects mTLS, too
+//! CA ───────► TrustBundle ─────────► copy in each peer ─► its proxies verify the pods of this cluster
+//! agent ────► WorkloadRequests ────► apiserver ─────────► WorkloadCertificates
+//! ```
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{LandbridgeRecord, folder, key};
+use crate::{
+    Area, CLUSTER_LABEL, ClusterName, Entity, KeyPrefix, LabelExpression, LabelKey, LabelOperator, Labels,
+    LandbridgeKey, NamespacedName, ObjectName, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol,
+    Selector,
+};
+
+const PEER_BUNDLES: &str = "peer-trust-bundles";
+const PEER_RULES: &str = "peer-authentication-rules";
+
+/// The name of a workload: `spiffe://<cluster>.landbridge.local/ns/<namespace>/sa/<service account>`.
+///
+/// Each cluster is a trust domain (SPIFFE ID, section 2.1). The path is that of Istio.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SpiffeId {
+    cluster: ClusterName,
+    namespace: ObjectName,
+    /// That of Gateways is no name of an object.
+    account: String,
+}
+
+impl SpiffeId {
+    fn new(cluster: ClusterName, namespace: &str, account: &str) -> Option<Self> {
+        ObjectName::new(&account.replace('_', "-")).ok()?;
+        Some(Self { cluster, namespace: ObjectName::new(namespace).ok()?, account: account.to_owned() })
+    }
+
+    pub fn trust_domain(cluster: &ClusterName) -> String {
+        format!("{cluster}.landbridge.local")
+    }
+
+    /// Returns the DNS name by which a certificate proves a numeric identity. Policies select these, not service accounts.
+    pub fn identity_name(cluster: &ClusterName, identity: u32) -> String {
+        format!("identity-{identity}.{}", Self::trust_domain(cluster))
+    }
+
+    /// Returns the ID of the pods with an identity. `None` if the labels leave out the service account.
+    pub fn of(labels: &Labels) -> Option<Self> {
+        let value = |key| labels.get(key).map(|label| label.value());
+        let cluster = ClusterName::new(value(CLUSTER_LABEL)?).ok()?;
+        Self::new(
+            cluster,
+            value("io.kubernetes.pod.namespace")?,
+            value("io.cilium.k8s.policy.serviceaccount")?,
+        )
+    }
+
+    /// Returns `None` unless `uri` is an ID in the trust domain of `cluster`.
+    pub fn parse(uri: &str, cluster: &ClusterName) -> Option<Self> {
+        let path = uri.strip_prefix("spiffe://")?.strip_prefix(&Self::trust_domain(cluster))?;
+        let (namespace, account) = path.strip_prefix("/ns/")?.split_once("/sa/")?;
+        Self::new(cluster.clone(), namespace, account)
+    }
+}
+
+impl fmt::Display for SpiffeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { cluster, namespace, account } = self;
+        write!(f, "spiffe://{}/ns/{namespace}/sa/{account}", Self::trust_domain(cluster))
+    }
+}
+
+/// The CAs of a cluster's workloads. They count only for the trust domain of the cluster that publishes them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrustBundle {
+    /// In PEM format. The first CA signs new certificates.
+    pub certificates: Vec<String>,
+}
+
+impl LandbridgeRecord for TrustBundle {}
+
+impl TrustBundle {
+    /// A cluster has one, and two while it replaces its CA.
+    pub const MAX_CERTIFICATES: usize = 4;
+    pub const MAX_CERTIFICATE_BYTES: usize = 4 << 10;
+
+    pub fn key() -> LandbridgeKey {
+        key(Area::Shared, &["trust-bundle"])
+    }
+
+    /// Key of the copy of a peer's record.
+    pub fn copy_key(peer: &ClusterName) -> LandbridgeKey {
+        key(Area::Local, &[PEER_BUNDLES, peer.as_str()])
+    }
+
+    /// Prefix of the copies of peers' records.
+    pub fn copies() -> KeyPrefix {
+        folder(Area::Local, PEER_BUNDLES)
+    }
+}
+
+/// Connections that have mTLS. The rule allows nothing: it tells the other end what a policy requires.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct AuthenticationRule {
+    /// The pods of the policy.
+    pub subject: Selector,
+    /// Whether they are the servers.
+    pub is_ingress: bool,
+    /// The pods at the other end.
+    pub peers: Vec<Selector>,
+    /// Ports of the servers, all for TCP.
+    pub ports: Vec<PolicyPort>,
+}
+
+/// The rules of a cluster that may select pods of other clusters. Without any, there is no record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AuthenticationRules {
+    pub rules: Vec<AuthenticationRule>,
+}
+
+impl LandbridgeRecord for AuthenticationRules {}
+
+impl AuthenticationRules {
+    /// Each agent of each peer evaluates all of them.
+    pub const MAX_RULES: usize = 1000;
+
+    pub fn key() -> LandbridgeKey {
+        key(Area::Shared, &["authentication-rules"])
+    }
+
+    /// Key of the copy of a peer's record.
+    pub fn copy_key(peer: &ClusterName) -> LandbridgeKey {
+        key(Area::Local, &[PEER_RULES, peer.as_str()])
+    }
+
+    /// Prefix of the copies of peers' records.
+    pub fn copies() -> KeyPrefix {
+        folder(Area::Local, PEER_RULES)
+    }
+}
+
+impl Selector {
+    /// Selects all pods of a cluster.
+    pub fn of_cluster(cluster: &ClusterName) -> Self {
+        let key = LabelKey { source: Some("k8s".to_owned()), key: CLUSTER_LABEL.to_owned() };
+        let values = vec![cluster.to_string()];
+        Self { expressions: vec![LabelExpression { key, operator: LabelOperator::In, values }] }
+    }
+}
+
+impl PolicyRule {
+    /// Returns the ports at which the rule requires mTLS.
+    ///
+    /// A name stands for all ports. Both ends must agree, and a client may learn the number of a new pod too late.
+    pub fn authenticated_ports(&self) -> Vec<PolicyPort> {
+        match &self.ports {
+            _ if !self.is_authenticated => Vec::new(),
+            Some(ports) if self.port_names.is_empty() => ports.clone(),
+            _ => vec![PolicyPort { protocol: Protocol::Tcp, port: None, end_port: None }],
+        }
+    }
+}
+
+impl Policy {
+    /// Returns what the other ends have to know about this policy of `cluster`.
+    pub fn authentication_rules(&self, cluster: &ClusterName) -> impl Iterator<Item = AuthenticationRule> {
+        let directions = [(true, &self.ingress), (false, &self.egress)].into_iter();
+        let rules = directions
+            .flat_map(|(is_ingress, rules)| rules.iter().flatten().map(move |rule| (is_ingress, rule)));
+        rules.filter(|(_, rule)| rule.is_authenticated).map(|(is_ingress, rule)| {
+            let peers = rule.own_peers().unwrap_or(&[PolicyPeer::Entity(Entity::All)]).iter();
+            let peers = peers.filter_map(|peer| match peer {
+                PolicyPeer::Pods(selector) => Some(selector.clone()),
+                PolicyPeer::Entity(Entity::All | Entity::ClusterMesh) => Some(Selector::default()),
+                PolicyPeer::Entity(Entity::Cluster) => Some(Selector::of_cluster(cluster)),
+                PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
+            });
+            let (subject, ports) = (self.subject.clone(), rule.authenticated_ports());
+            AuthenticationRule { subject, is_ingress, peers: peers.collect(), ports }
+        })
+    }
+}
+
+/// The certificates that the agent of a node asks for. It has a short lease.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorkloadRequests {
+    /// By numeric identity.
+    pub requests: BTreeMap<u32, WorkloadRequest>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkloadRequest {
+    /// A pod of the node that has the identity.
+    pub pod: NamespacedName,
+    /// PKCS #10 in PEM format.
+    pub request: String,
+}
+
+impl LandbridgeRecord for WorkloadRequests {}
+
+impl WorkloadRequests {
+    /// The apiserver ignores further ones.
+    pub const MAX_REQUESTS: usize = 256;
+
+    pub fn key(node: &ObjectName) -> LandbridgeKey {
+        key(Area::Workloads, &[node.as_str(), "requests"])
+    }
+
+    /// The reverse of [`WorkloadRequests::key`].
+    pub fn node_of(key: &str) -> Option<ObjectName> {
+        let node = key.strip_prefix(Area::Workloads.prefix().as_str())?.strip_suffix("/requests")?;
+        ObjectName::new(node).ok()
+    }
+}
+
+/// The apiserver's answer to [`WorkloadRequests`]. It has a short lease, too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorkloadCertificates {
+    /// The revision at which the requests were written.
+    pub revision: i64,
+    /// By numeric identity: a certificate in PEM format, or why there is none.
+    pub certificates: BTreeMap<u32, Result<String, String>>,
+}
+
+impl LandbridgeRecord for WorkloadCertificates {}
+
+impl WorkloadCertificates {
+    pub fn key(node: &ObjectName) -> LandbridgeKey {
+        key(Area::Workloads, &[node.as_str(), "certificates"])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_is_valid_only_in_the_trust_domain_of_its_cluster() {
+        let paris = ClusterName::new("paris").unwrap();
+        let own = "spiffe://paris.landbridge.local/ns/shop/sa/landbridge_gateway";
+        assert_eq!(SpiffeId::parse(own, &paris).unwrap().to_string(), own);
+        for other in [
+            "spiffe://lyon.landbridge.local/ns/shop/sa/cart",
+            "spiffe://paris.landbridge.local.example/ns/shop/sa/cart",
+            "spiffe://paris.landbridge.local/ns/shop/sa/cart/more",
+            "spiffe://paris.landbridge.local/ns/shop",
+            "https://paris.landbridge.local/ns/shop/sa/cart",
+        ] {
+            assert_eq!(SpiffeId::parse(other, &paris), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn earlier_agents_see_a_rule_that_allows_nothing() {
+        let rule = PolicyRule { is_authenticated: true, ..PolicyRule::default() };
+        let policy = Policy { ingress: Some(vec![rule]), ..Policy::default() };
+        let mut record: serde_json::Value = serde_json::from_slice(&policy.encode()).unwrap();
+        assert_eq!(Policy::decode("", &policy.encode()).unwrap(), policy);
+        record["ingress"][0].as_object_mut().unwrap().remove("authenticated").unwrap();
+        let earlier: Policy = serde_json::from_value(record).unwrap();
+        assert_eq!(earlier.ingress.unwrap()[0].own_peers(), Some(&[][..]));
+    }
+}
