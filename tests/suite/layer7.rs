@@ -2,6 +2,7 @@
 
 mod balancing;
 mod gateway;
+mod mtls;
 mod peers;
 mod trouble;
 
@@ -140,6 +141,7 @@ fn a_request_passes_both_proxies() {
     let Some(mut scene) = Scene::start("l7guest", Flags::default(), "") else { return };
     balancing::one_connection_reaches_all_backends(&mut scene);
     gateway::requests_reach_both_clusters(&scene);
+    mtls::only_the_proxies_see_the_bytes(&mut scene);
     both_sides_decide(&scene);
 }
 
@@ -150,6 +152,7 @@ fn pods_send_only_the_requests_that_rules_allow() {
     assert_eq!(from_before.ask("GET /admin").unwrap().status(), 200);
     balancing::one_connection_reaches_all_backends(&mut scene);
     gateway::requests_reach_both_clusters(&scene);
+    mtls::only_the_proxies_see_the_bytes(&mut scene);
     both_sides_decide(&scene);
     assert!(from_before.ask("GET /admin").is_err(), "a connection that bypasses the proxy should be reset");
     grpc_has_streams_and_a_status(&scene);

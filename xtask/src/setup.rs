@@ -35,7 +35,7 @@ use crate::{
 pub(crate) use extra::Extra;
 use facts::Facts;
 use go_module::GoModule;
-pub(crate) use go_module::{CILIUM, ETCD, GATEWAY_TESTS, HELM, HUBBLE, MCS_TESTS, PROMETHEUS};
+pub(crate) use go_module::{CILIUM, ETCD, GATEWAY_TESTS, HELM, HUBBLE, MCS_TESTS, PROMETHEUS, SPIFFE};
 pub(crate) use linux::{LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux};
 use plan::{Plan, Step, plan};
 pub(crate) use tools::nextest;

@@ -47,6 +47,8 @@ pub enum Requirement {
     Prometheus,
     /// Kafka, its clients, gRPC and Envoy. `cargo xtask setup --full` installs them.
     Layer7,
+    /// A client with go-spiffe. `cargo xtask setup --full` builds it if there is a Go compiler.
+    Spiffe,
     /// dpkg, which builds and installs our package.
     Dpkg,
     /// Helm 4, which renders the chart in `deploy/chart`.
@@ -89,6 +91,7 @@ impl Requirement {
             Self::Hubble => "hubble",
             Self::Prometheus => "prometheus",
             Self::Layer7 => "layer7",
+            Self::Spiffe => "go-spiffe",
             Self::Dpkg => "dpkg",
             Self::Helm => "helm",
             Self::Browser => "browser",
@@ -118,6 +121,7 @@ impl Requirement {
                 .then(|| format!("there are no CNI plugins in {REFERENCE_PLUGINS}: run `cargo xtask setup`")),
             Self::Kubernetes => missing_for_kubernetes(),
             Self::Hubble => hubble("hubble").is_none().then(|| not_built("Hubble")),
+            Self::Spiffe => spiffe().is_none().then(|| not_built("the client with go-spiffe")),
             Self::Prometheus => prometheus().is_none().then(|| not_built("Prometheus")),
             Self::Layer7 => layer7_peers()
                 .is_none()
@@ -166,6 +170,11 @@ pub fn helm() -> Option<PathBuf> {
 /// Returns the path of a program of Cilium's Hubble: `hubble` or `hubble-relay`.
 pub fn hubble(program: &str) -> Option<PathBuf> {
     cache().map(|cache| cache.join("peers/hubble/bin").join(program)).filter(|path| path.is_file())
+}
+
+/// Returns the path of the program in `tests/spiffe`.
+pub fn spiffe() -> Option<PathBuf> {
+    cache().map(|cache| cache.join("peers/spiffe/bin/spiffe")).filter(|path| path.is_file())
 }
 
 /// Returns the folder with Kafka's libraries in `kafka`, and the packages of Python in `python`.

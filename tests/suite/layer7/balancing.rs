@@ -21,13 +21,13 @@ use super::Scene;
 
 const PODS: [&str; 4] = ["web-a1", "web-a2", "web-b1", "web-b2"];
 /// Ports of the service, and of its backends.
-const HTTP: u16 = 9100;
+pub(super) const HTTP: u16 = 9100;
 const GRPC: u16 = 9101;
 const ECHO: u16 = 9102;
 const ECHO_BY_PROTOCOL: u16 = 9103;
 
 /// The service in cluster a, with IPv4 and IPv6.
-fn service(port: u16) -> [SocketAddr; 2] {
+pub(super) fn service(port: u16) -> [SocketAddr; 2] {
     ["10.96.200.2", "fd10:96::c802"].map(|address| SocketAddr::new(address.parse().unwrap(), port))
 }
 
@@ -72,6 +72,11 @@ impl Scene {
             let listener = self.listen(pod, port);
             self.servers.accept(listener, serve).unwrap();
         }
+    }
+
+    pub(super) fn start_balanced(&mut self) {
+        self.serve_at(&PODS, HTTP, backend);
+        self.balance(json!({}));
     }
 
     /// Declares the global service in both clusters, with further annotations.
@@ -119,7 +124,7 @@ impl Scene {
 
     /// Connects until the requests of one connection reach all backends in turn.
     #[track_caller]
-    fn connect_balanced(&self, from: &str, to: SocketAddr) -> Client {
+    pub(super) fn connect_balanced(&self, from: &str, to: SocketAddr) -> Client {
         wait_until("a connection to reach all backends", || {
             let mut client = Client::connect(&self.host(from), to).map_err(|error| error.to_string())?;
             match self.spread(&mut client, "GET /", 8) {
@@ -138,8 +143,7 @@ impl Scene {
 }
 
 pub(super) fn one_connection_reaches_all_backends(scene: &mut Scene) {
-    scene.serve_at(&PODS, HTTP, backend);
-    scene.balance(json!({}));
+    scene.start_balanced();
     let [mut client, mut client6] = service(HTTP).map(|to| scene.connect_balanced("client-a1", to));
     for (client, own) in [&mut client, &mut client6].into_iter().zip(scene.pod("client-a1").addresses()) {
         let response = client.ask("GET /|Option: close").unwrap();
@@ -250,8 +254,7 @@ fn a_response_before_the_end_of_an_upload_arrives() {
 #[test]
 fn keep_alive_clients_leave_a_drained_and_a_dead_cluster() {
     let Some(mut scene) = Scene::start("l7leave", Flags::default(), "") else { return };
-    scene.serve_at(&PODS, HTTP, backend);
-    scene.balance(json!({}));
+    scene.start_balanced();
     let clients = [(); 4].map(|()| scene.connect_balanced("client-a1", service(HTTP)[0]));
     grpc_calls_share_one_connection(&scene);
     let (is_done, senders) = (AtomicBool::new(false), Mutex::new(Vec::new()));

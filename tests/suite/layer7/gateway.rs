@@ -18,7 +18,7 @@ use super::{PORT, Scene, http};
 const OUTSIDE: &str = "wan";
 
 /// The Gateway, with IPv4 and IPv6.
-fn gateway(port: u16) -> [SocketAddr; 2] {
+pub(super) fn gateway(port: u16) -> [SocketAddr; 2] {
     ["172.30.1.239", "fd30:1::ef"].map(|address| SocketAddr::new(address.parse().unwrap(), port))
 }
 
@@ -40,7 +40,7 @@ fn route(kind: &str, listener: &str, mut rule: Value) -> String {
 
 impl Scene {
     /// Declares a Gateway in cluster a, with a route from port 80 to the global service `mirror`, and waits for it.
-    fn open_gateway(&self, more_listeners: &[Value]) {
+    pub(super) fn open_gateway(&self, more_listeners: &[Value]) {
         let ports = ["TCP", "UDP"]
             .map(|protocol| json!({"name": protocol.to_lowercase(), "port": PORT, "protocol": protocol}));
         for cluster in [&self.mesh.a, &self.mesh.b] {

@@ -98,6 +98,9 @@ pub(crate) const PROMETHEUS: GoModule = GoModule {
 pub(crate) const HELM: GoModule =
     GoModule { folder: "helm", name: "Helm", packages: &["helm.sh/helm/v4/cmd/helm"], minutes: 3, ..PLAIN };
 
+pub(crate) const SPIFFE: GoModule =
+    GoModule { folder: "spiffe", name: "a client with go-spiffe", packages: &["."], minutes: 1, ..PLAIN };
+
 impl GoModule {
     /// Whether the cache has the programs of the module in this source tree.
     pub(crate) fn is_built(&self, cache: &Cache) -> bool {

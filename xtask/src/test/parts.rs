@@ -3,7 +3,7 @@
 //! This file is pure: it decides which tests a command runs, and what has to be installed for them.
 
 use crate::setup::{
-    Extra, HELM, HUBBLE, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux, PROMETHEUS,
+    Extra, HELM, HUBBLE, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux, PROMETHEUS, SPIFFE,
 };
 
 /// Where a test runs.
@@ -177,6 +177,17 @@ const PARTS: &[Part] = &[
             "layer7::trouble::bad_clients_hurt_no_others",
             "layer7::trouble::every_way_to_a_pod_passes_its_rules",
             "layer7::trouble::no_request_fails_while_agent_and_proxy_are_replaced",
+        ],
+    )
+    .with_root(),
+    part(
+        "mtls",
+        Level::Full,
+        &[Need::Setup(Extra::Programs(&SPIFFE))],
+        &[
+            "layer7::mtls::connections_outlive_agents_apiservers_and_rules_but_not_the_trust",
+            "layer7::mtls::every_way_to_a_pod_has_mtls_or_is_dropped",
+            "layer7::mtls::go_spiffe_is_accepted_only_with_the_certificate_of_its_pod",
         ],
     )
     .with_root(),
