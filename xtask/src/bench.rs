@@ -36,8 +36,9 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
-    let needs_no_peer =
-        |option: &OsString| ["--alone", "--help", "--peer", "-h"].iter().any(|name| option == name);
+    let needs_no_peer = |option: &OsString| {
+        ["--alone", "--help", "--keep-alive", "--peer", "-h"].iter().any(|name| option == name)
+    };
     if args.name == "kvstore" {
         if !args.rest.iter().any(needs_no_peer) {
             let cache = Cache::open()?;
@@ -57,9 +58,8 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
             args.rest
                 .extend(["--peer".into(), earlier_build(BEFORE_SECOND_TRIES, "landbridge-agent")?.into()]);
         }
-        build("landbridge-demo", &workspace::root())?;
     }
-    if ["apply", "dns", "encryption", "proxy"].iter().any(|name| args.name == *name) {
+    if ["apply", "dns", "encryption", "failover", "proxy"].iter().any(|name| args.name == *name) {
         for package in ["landbridge-demo", "landbridge-proxy", "landbridge-wireguard"] {
             build(package, &workspace::root())?;
         }

@@ -2,6 +2,8 @@
 //!
 //! Both builds run the clusters of the demo, with the same clients and servers. Half of the backends are in cluster b.
 
+mod keep_alive;
+
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::symlink;
@@ -32,6 +34,9 @@ pub(crate) struct Args {
     /// Only these outages (repeatable) [default: all, and then the cases without an outage]
     #[arg(long = "case", value_name = "OUTAGE")]
     cases: Vec<Outage>,
+    /// Only the clients with keep-alive, whose requests are balanced one by one
+    #[arg(long, conflicts_with_all = ["cases", "write"])]
+    keep_alive: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -49,7 +54,7 @@ impl Args {
         let (seconds, calm) = if self.options.quick { (5, 10) } else { (30, 600) };
         let outages = if self.cases.is_empty() { clap::ValueEnum::value_variants() } else { &self.cases[..] };
         let (mut rows, mut curves) = (Vec::new(), Vec::new());
-        for &outage in outages {
+        for &outage in outages.iter().filter(|_| !self.keep_alive) {
             let measure = |programs: &Programs| failures(programs, outage, seconds);
             let (ours, peer) = (measure(&ours)?, peer.as_ref().map(measure).transpose()?);
             let goal = match outage {
@@ -67,6 +72,18 @@ impl Args {
             curves.push((outage, [peer.unwrap_or_default(), ours]));
         }
         if self.cases.is_empty() {
+            let failed = keep_alive::failures(&start(&ours)?, Duration::from_secs(seconds.into()))?;
+            for (case, failed) in ["drain", "dead cluster"].into_iter().zip(failed) {
+                let metric = format!("{case}, clients with keep-alive");
+                rows.push(self.options.row(
+                    &metric,
+                    "failed requests",
+                    (failed.into(), None),
+                    Goal::AtMost(0.0),
+                ));
+            }
+        }
+        if self.cases.is_empty() && !self.keep_alive {
             rows.push(self.connection_rate(&ours, peer.as_ref())?);
             let found = false_alarms(&ours, Duration::from_secs(calm))?;
             let metric = format!("{calm} s with 100 ms of delay and busy CPUs");

@@ -1,6 +1,7 @@
 //! Compares the proxy with Envoy and HAProxy, which forward the same requests through the same datapath.
 
 mod gateway;
+mod mtls;
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -28,7 +29,7 @@ const SERVICE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 200, 1));
 const LOADS: [&str; 2] = ["--h1 -c 32", "-c 4 -m 16"];
 const MANY: &str = "--h1 -c 1000";
 
-/// Compare the proxy for HTTP, Gateways and Kafka with Envoy and HAProxy
+/// Compare the proxy for HTTP, Gateways, mTLS and Kafka with Envoy and HAProxy
 ///
 /// It needs haproxy, nginx and h2load, such as Debian's haproxy, nginx-light and nghttp2-client. All are pods of one node, and each
 /// proxy has one worker thread.
@@ -44,6 +45,9 @@ pub(crate) struct Args {
     #[arg(long)]
     write: bool,
 }
+
+/// Its name, its unit, our figure and that to compare it with, and the goal for their ratio.
+type Figure = (&'static str, &'static str, [f64; 2], f64);
 
 /// A proxy, and how a client reaches the server through it.
 struct Contender<'a> {
@@ -145,6 +149,10 @@ impl Args {
         ];
         let routed = gateway::measure(&mesh, &proxy, folder, (requests, if self.quick { 50 } else { 5000 }))?;
         rows.extend(routed.map(|(name, unit, [ours, peer], goal)| row(name, unit, ours, peer, Some(goal))));
+        let encrypted = mtls::measure(&mesh, &proxy, folder, requests)?;
+        rows.extend(
+            encrypted.map(|(name, unit, [ours, peer], goal)| row(name, unit, ours, peer, Some(goal))),
+        );
         let report = Report {
             bench: "proxy",
             peer: "peer".to_owned(),
@@ -171,8 +179,13 @@ impl Contender<'_> {
 
     /// Returns the microseconds of CPU for a request.
     fn load(&self, version: usize, options: &str, requests: u32) -> Result<f64> {
-        let pid = self.processes[version].id();
-        let (before, mut command) = (cpu_seconds(pid)?, self.client.command("h2load")?);
+        self.load_of(&[self.processes[version]], version, options, requests)
+    }
+
+    /// The same for several processes together.
+    fn load_of(&self, processes: &[&Process], version: usize, options: &str, requests: u32) -> Result<f64> {
+        let cpu = || processes.iter().map(|process| cpu_seconds(process.id())).sum::<Result<f64>>();
+        let (before, mut command) = (cpu()?, self.client.command("h2load")?);
         command.args(options.split(' ')).args([
             "-n",
             &requests.to_string(),
@@ -183,7 +196,7 @@ impl Contender<'_> {
             text.contains(&format!("status codes: {requests} 2xx")),
             "some requests have failed:\n{text}"
         );
-        Ok((cpu_seconds(pid)? - before) * 1e6 / f64::from(requests))
+        Ok((cpu()? - before) * 1e6 / f64::from(requests))
     }
 }
 

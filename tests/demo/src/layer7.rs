@@ -210,6 +210,20 @@ pub fn start_envoy(
     server: SocketAddr,
     folder: &Path,
 ) -> anyhow::Result<Process> {
+    start_envoy_with(host, listeners, server, folder, [Value::Null, Value::Null])
+}
+
+/// Like [`start_envoy`], with a `transport_socket` towards clients and one towards the server. Each may be null.
+///
+/// # Errors
+/// If it cannot be started.
+pub fn start_envoy_with(
+    host: &Host,
+    listeners: &[(u16, &[Value])],
+    server: SocketAddr,
+    folder: &Path,
+    [downstream, upstream]: [Value; 2],
+) -> anyhow::Result<Process> {
     const API: &str = "type.googleapis.com/envoy.extensions";
     let address = |address: SocketAddr| json!({"socket_address": {"address": address.ip(), "port_value": address.port()}});
     let listeners = listeners.iter().map(|(port, rules)| {
@@ -221,14 +235,14 @@ pub fn start_envoy(
             "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": routes}]},
             "http_filters": [{"name": "router", "typed_config": {"@type": format!("{API}.filters.http.router.v3.Router")}}],
         });
-        json!({"address": address(([0; 4], *port).into()), "filter_chains": [{"filters": [{"name": "http", "typed_config": manager}]}]})
+        json!({"address": address(([0; 4], *port).into()), "filter_chains": [{"transport_socket": downstream, "filters": [{"name": "http", "typed_config": manager}]}]})
     });
     let versions = json!({
         "@type": format!("{API}.upstreams.http.v3.HttpProtocolOptions"),
         "use_downstream_protocol_config": {"http_protocol_options": {}, "http2_protocol_options": {}},
     });
     let cluster = json!({
-        "name": "server", "typed_extension_protocol_options": {"envoy.extensions.upstreams.http.v3.HttpProtocolOptions": versions},
+        "name": "server", "transport_socket": upstream, "typed_extension_protocol_options": {"envoy.extensions.upstreams.http.v3.HttpProtocolOptions": versions},
         "load_assignment": {"cluster_name": "server", "endpoints": [{"lb_endpoints": [{"endpoint": {"address": address(server)}}]}]},
     });
     // Our rules match the values of a repeated header as one.

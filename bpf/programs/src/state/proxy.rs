@@ -9,11 +9,13 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Direction, Endpoint, KeyForms, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, PolicyEntry, PolicySet,
-    Proxy, ProxyBudget, identity,
+    Direction, Endpoint, KeyForms, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, PolicyEntry,
+    PolicySet, Proxy, ProxyBudget, identity,
 };
 use landbridge_bpf_verdict::{
-    ConntrackStatus, Decision, Flow, Fragments, PolicyQuery, conntrack::is_syn, packet::protocol,
+    ConntrackStatus, Decision, Flow, Fragments, PolicyQuery,
+    conntrack::is_syn,
+    packet::protocol,
     policy::{lacks_authentication, takes_proxy},
 };
 
@@ -173,7 +175,12 @@ pub extern "C" fn apply_proxy_rules(
     }
     let mut verdicts = verdicts_of(pod, flow, peer, direction) as u8;
     // Only audit mode lets such a packet come so far.
-    if lacks_authentication(verdicts, flow, if direction == OUT { Direction::Egress } else { Direction::Ingress }, peer) {
+    if lacks_authentication(
+        verdicts,
+        flow,
+        if direction == OUT { Direction::Egress } else { Direction::Ingress },
+        peer,
+    ) {
         verdicts &= !PolicyEntry::AUTHENTICATION;
     }
     let is_tcp = flow.protocol == protocol::TCP;

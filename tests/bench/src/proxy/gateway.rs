@@ -12,7 +12,7 @@ use landbridge_demo::layer7::{Client, policy_with, start_envoy};
 use landbridge_lab::{Process, WAIT_TIMEOUT, try_wait_until};
 use serde_json::{Value, json};
 
-use super::{Contender, LOADS, OPEN, each, medians};
+use super::{Contender, Figure, LOADS, OPEN, each, medians};
 use crate::usage::memory_mib;
 
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 1, 239));
@@ -21,10 +21,7 @@ const PREFIX: &str = "/api/99";
 /// The ports of the Gateway, and of Envoy. Those for the two versions of HTTP have one route, and the third one has all.
 const PORTS: [u16; 3] = [9020, 9021, 9022];
 
-/// Its name, its unit, our figure and that to compare it with, and the goal for their ratio.
-type Figure = (&'static str, &'static str, [f64; 2], f64);
-
-fn object(kind: &str, name: &str, spec: &Value) -> String {
+pub(super) fn object(kind: &str, name: &str, spec: &Value) -> String {
     let metadata = json!({"name": name, "namespace": "shop"});
     json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": kind, "metadata": metadata, "spec": spec})
         .to_string()
