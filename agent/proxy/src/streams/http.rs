@@ -35,6 +35,7 @@ use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::{interval_at, sleep, timeout};
+use tokio_util::either::Either as OneOf;
 
 use self::client_stream::ClientStream;
 use self::request::{Head, Refusal};
@@ -187,13 +188,28 @@ impl Session {
             .map_err(io::Error::other)
     }
 
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Reply>, Error> {
+    /// The future is boxed, because hyper and tokio move it several times for each stream of HTTP/2.
+    fn respond(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Result<Response<Reply>, Error>> {
         self.has_requests.store(true, Relaxed);
-        let (mut parts, body) = request.into_parts();
+        let (parts, body) = request.into_parts();
         let (kind, has_two_lengths) = (Kind::of(&parts), self.has_two_lengths.swap(false, Relaxed));
         if self.connection.routes.is_some() {
-            return Box::pin(self.route((parts, body), kind, has_two_lengths)).await;
+            OneOf::Left(Box::pin(self.route((parts, body), kind, has_two_lengths)))
+        } else {
+            OneOf::Right(Box::pin(self.pass((parts, body), kind, has_two_lengths)))
         }
+    }
+
+    /// Sends a request to the server of the connection, if the rules allow it.
+    async fn pass(
+        self: Arc<Self>,
+        (mut parts, body): (Parts, Incoming),
+        kind: Kind,
+        has_two_lengths: bool,
+    ) -> Result<Response<Reply>, Error> {
         let (packet, access) = (self.connection.packet, self.connection.access());
         let (exchange, head, refusal) = self.begin(packet, &access, &mut parts, has_two_lengths);
         if let Some(refusal) = refusal {

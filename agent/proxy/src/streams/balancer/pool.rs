@@ -87,9 +87,9 @@ struct Connections {
 /// Each request on a connection of HTTP/2 holds a clone.
 pub(super) type Stream = Arc<()>;
 
-/// Runs the tasks of a connection, until it has ended or its node is lost.
+/// Runs the tasks of a connection. The first one drives it until it has ended or its node is lost. Those of requests end with it.
 #[derive(Clone)]
-struct UntilLost(CancellationToken);
+struct UntilLost(Arc<Mutex<Option<CancellationToken>>>);
 
 impl Fault {
     /// Whether another backend may get the request. One that a backend may have processed has to be idempotent.
@@ -133,7 +133,10 @@ impl Pool {
         let is_http2 = request.version() == Version::HTTP_2;
         loop {
             let (sent, is_new) = if is_http2 {
-                let (mut sender, count, is_new) = self.in_time(connect_timeout, self.http2(to)).await?;
+                let (mut sender, count, is_new) = match self.connections(to.1).ready_http2() {
+                    Some((sender, count)) => (sender, count, false),
+                    None => Box::pin(self.in_time(connect_timeout, self.http2(to))).await?,
+                };
                 *stream = Some(count);
                 (sender.try_send_request(request).await, is_new)
             } else {
@@ -141,7 +144,7 @@ impl Pool {
                 let is_new = idle.is_none();
                 let mut sender = match idle {
                     Some(sender) => sender,
-                    None => self.in_time(connect_timeout, self.open_http1(to)).await?,
+                    None => Box::pin(self.in_time(connect_timeout, self.open_http1(to))).await?,
                 };
                 let sent = sender.try_send_request(request).await;
                 lock(&self.connections(to.1).http1).extend(sent.is_ok().then(|| (sender, Instant::now())));
@@ -197,11 +200,11 @@ impl Pool {
     async fn open_http1(&self, to: (&Intercepted, &Dial)) -> Result<http1::SendRequest<Replay>, Fault> {
         let mut builder = http1::Builder::new();
         builder.writev(false).preserve_header_case(true).max_buf_size(MAX_HEAD_BYTES as usize);
-        let (sender, connection) =
-            Box::pin(builder.handshake(TokioIo::new(ServerStream::new(connect(to).await?))))
-                .await
-                .map_err(|_| Fault::Refused)?;
-        UntilLost(self.lost.clone()).execute(connection.with_upgrades());
+        let (sender, connection) = builder
+            .handshake(TokioIo::new(ServerStream::new(connect(to).await?)))
+            .await
+            .map_err(|_| Fault::Refused)?;
+        UntilLost::new(&self.lost).execute(connection.with_upgrades());
         Ok(sender)
     }
 
@@ -212,26 +215,37 @@ impl Pool {
     ) -> Result<(http2::SendRequest<Replay>, Stream, bool), Fault> {
         let mut all = self.connections(to.1).http2.lock().await;
         all.retain(|(sender, _)| !sender.is_closed());
-        if let Some((sender, streams)) =
-            all.iter().find(|(_, streams)| Arc::strong_count(streams) <= MAX_STREAMS as usize)
-        {
-            return Ok((sender.clone(), Arc::clone(streams), false));
+        if let Some((sender, streams)) = with_room(&all) {
+            return Ok((sender, streams, false));
         }
-        let executor = UntilLost(self.lost.clone());
-        let mut builder = http2::Builder::new(executor.clone());
-        builder.max_send_buf_size(SEND_BUFFER_BYTES).max_header_list_size(MAX_HEAD_BYTES);
-        builder.initial_stream_window_size(WINDOWS[0]).initial_connection_window_size(WINDOWS[1]);
-        let (sender, connection) = Box::pin(builder.handshake(TokioIo::new(connect(to).await?)))
-            .await
-            .map_err(|_| Fault::Refused)?;
-        executor.execute(connection);
-        let streams = Stream::default();
+        let (sender, streams) = (self.open_http2(to).await?, Stream::default());
         all.push((sender.clone(), Arc::clone(&streams)));
         Ok((sender, streams, true))
     }
+
+    async fn open_http2(&self, to: (&Intercepted, &Dial)) -> Result<http2::SendRequest<Replay>, Fault> {
+        let mut builder = http2::Builder::new(UntilLost::new(&self.lost));
+        builder.max_send_buf_size(SEND_BUFFER_BYTES).max_header_list_size(MAX_HEAD_BYTES);
+        builder.initial_stream_window_size(WINDOWS[0]).initial_connection_window_size(WINDOWS[1]);
+        let (sender, connection) =
+            builder.handshake(TokioIo::new(connect(to).await?)).await.map_err(|_| Fault::Refused)?;
+        UntilLost::new(&self.lost).execute(connection);
+        Ok(sender)
+    }
+}
+
+fn with_room(all: &[(http2::SendRequest<Replay>, Stream)]) -> Option<(http2::SendRequest<Replay>, Stream)> {
+    all.iter()
+        .find(|(sender, streams)| Arc::strong_count(streams) <= MAX_STREAMS as usize && !sender.is_closed())
+        .cloned()
 }
 
 impl Connections {
+    /// Does not wait.
+    fn ready_http2(&self) -> Option<(http2::SendRequest<Replay>, Stream)> {
+        with_room(&self.http2.try_lock().ok()?)
+    }
+
     fn idle_http1(&self) -> Option<http1::SendRequest<Replay>> {
         let mut all = lock(&self.http1);
         let at = all.iter().rposition(|(sender, _)| sender.is_ready())?;
@@ -258,11 +272,19 @@ async fn connect((packet, dial): (&Intercepted, &Dial)) -> Result<Transport, Fau
     Ok(stream)
 }
 
-impl<F: Future + Send + 'static> Executor<F> for UntilLost {
+impl UntilLost {
+    fn new(lost: &CancellationToken) -> Self {
+        // A token of its own, so that the connections of a pool share no lock.
+        Self(Arc::new(Mutex::new(Some(lost.child_token()))))
+    }
+}
+
+impl<F: Future<Output: Send> + Send + 'static> Executor<F> for UntilLost {
     fn execute(&self, task: F) {
-        // A token of its own, so that the tasks of a pool share no lock.
-        let lost = self.0.child_token();
         // The requests get its error.
-        tokio::spawn(async move { drop(lost.run_until_cancelled(task).await) });
+        match lock(&self.0).take() {
+            Some(lost) => drop(tokio::spawn(lost.run_until_cancelled_owned(task))),
+            None => drop(tokio::spawn(task)),
+        }
     }
 }

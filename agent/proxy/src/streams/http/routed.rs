@@ -30,7 +30,7 @@ const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Session {
     pub(super) async fn route(
-        self: &Arc<Self>,
+        self: Arc<Self>,
         (mut parts, body): (Parts, Incoming),
         kind: Kind,
         has_two_lengths: bool,
