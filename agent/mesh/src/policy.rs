@@ -545,7 +545,7 @@ impl Policies {
             .map(|name| Problem::UnreadablePolicy { policy: name.clone() })
             .chain(without_room)
             .chain(self.peer_problems.iter().cloned())
-            .chain(self.authentication.problem())
+            .chain(self.authentication.problem.clone())
     }
 }
 

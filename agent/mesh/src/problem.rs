@@ -102,10 +102,14 @@ pub enum Problem {
     )]
     NodePortRange { port: u16, range: NodePortRange },
     #[error(
-        "some connections with mTLS fail, because the rules with authentication that select pods of this node need too many \
-         entries: use fewer ports or narrower selectors in them, or a larger map policy (--map-size)"
+        "some connections with mTLS of {policies} in cluster {cluster} fail: its rules with authentication need more than {limit} \
+         pairs of identity and port for a pod of this node; use fewer ports or narrower selectors there"
     )]
-    TooManyAuthenticationRules,
+    TooManyAuthenticationRules { cluster: ClusterName, policies: String, limit: usize },
+    #[error(
+        "some connections with mTLS fail, because the map policy is full: raise its size with --map-size"
+    )]
+    NoRoomForAuthentication,
     #[error("a migration is not finished, so not all policies hold: see clusterctl migrate")]
     Migration,
     #[error("Prefilter objects have no effect behind another CNI, which has the uplinks: delete them")]

@@ -13,21 +13,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use landbridge_bpf_maps::PolicyKey;
+use landbridge_bpf_maps::{PeerKind, PolicyKey};
 use landbridge_kvstore_schema::{
-    AuthenticationRule, AuthenticationRules, ClusterName, Labels, NamespacedName, NumericIdentity, Policy,
-    Selector, TrustBundle,
+    AuthenticationRule, AuthenticationRules, ClusterName, Labels, NamespacedName, NumericIdentity,
+    ObjectName, Policy, Selector, TrustBundle,
 };
 
 use super::proxy_rules::TrustDomain;
 use super::resolution::ports;
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
-use super::{PolicyContext, ResolvedPolicy, Subject};
+use super::{NAMESPACE_LABEL, PolicyContext, ResolvedPolicy, Subject};
 use crate::Problem;
 
-/// Keys that the rules of one cluster may add for a pod.
-const MAX_KEYS: usize = 8192;
+/// Keys that the rules of one namespace may add for a pod, and those of one cluster. A tenant's rule can select all pods of the mesh.
+const MAX_KEYS: [usize; 2] = [1024, 8192];
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Authentication {
@@ -37,8 +37,18 @@ pub(crate) struct Authentication {
     bundles: BTreeMap<ClusterName, Arc<TrustDomain>>,
     /// The subjects of the rules that select pods of this node.
     selectors: SelectorCache,
-    /// Whether a key was left out, as of the last [`Authentication::extend`].
-    lacks_room: bool,
+    /// The first rule that was left out, as of the last [`Authentication::extend`].
+    pub(super) problem: Option<Problem>,
+}
+
+/// A rule that selects a pod of this node.
+struct Mirrored<'a> {
+    rule: &'a AuthenticationRule,
+    /// `None` for a clusterwide policy.
+    namespace: Option<ObjectName>,
+    /// The pods of its subject, and its ports. Each pair is a key.
+    pods: Vec<(PeerKind, u32)>,
+    ports: Vec<PolicyKey>,
 }
 
 impl Authentication {
@@ -70,10 +80,6 @@ impl Authentication {
         self.selectors = SelectorCache::default();
     }
 
-    pub(super) fn problem(&self) -> Option<Problem> {
-        self.lacks_room.then_some(Problem::TooManyAuthenticationRules)
-    }
-
     /// Adds to the rule sets of this node's pods what the other ends require. `room` is the number of free entries in the map.
     pub(super) fn extend(
         &mut self,
@@ -87,30 +93,53 @@ impl Authentication {
             .flat_map(|policy| policy.authentication_rules(&context.local.cluster))
             .collect();
         let of_peers = self.rules.iter().filter(|(peer, _)| context.peers.contains_key(peer));
-        let clusters: Vec<_> = [&own].into_iter().chain(of_peers.map(|(_, rules)| rules)).collect();
-        let (mut used, mut counted) = (BTreeSet::new(), BTreeSet::new());
-        self.lacks_room = false;
-        for (subject, rule_sets) in merged.iter_mut().filter(|(subject, _)| !subject.is_host()) {
-            let Some(labels) = context.records.identities().get(&subject.identity) else { continue };
-            let mut added = [Vec::new(), Vec::new()];
-            for rules in &clusters {
-                let selecting =
-                    rules.iter().filter(|rule| rule.peers.iter().any(|peer| peer.selects(labels)));
-                let selecting = selecting.inspect(|rule| _ = used.insert(&rule.subject));
-                self.lacks_room |= !add_keys(selecting, &mut added, &mut self.selectors, context);
+        let pods: BTreeMap<_, _> = (merged.keys().filter(|subject| !subject.is_host()))
+            .filter_map(|subject| {
+                Some((subject.identity, context.records.identities().get(&subject.identity)?))
+            })
+            .collect();
+        let (mut added, mut used) = (BTreeMap::<_, [Vec<PolicyKey>; 2]>::new(), BTreeSet::new());
+        self.problem = None;
+        for (cluster, rules) in [(&context.local.cluster, &own)].into_iter().chain(of_peers) {
+            let rules = rules.iter().filter(|rule| pods.values().any(|labels| selects(rule, labels)));
+            let mut rules: Vec<_> =
+                rules.map(|rule| Mirrored::new(rule, &mut self.selectors, context)).collect();
+            // So that a large rule cannot displace small ones.
+            rules.sort_by_key(Mirrored::len);
+            used.extend(rules.iter().map(|mirrored| &mirrored.rule.subject));
+            for (identity, labels) in &pods {
+                let selecting = rules.iter().filter(|mirrored| selects(mirrored.rule, labels));
+                if let Some(Mirrored { namespace, .. }) =
+                    add_keys(selecting, added.entry(*identity).or_default())
+                {
+                    let policies = namespace
+                        .as_ref()
+                        .map_or("clusterwide policies".to_owned(), |name| format!("namespace {name}"));
+                    self.problem.get_or_insert(Problem::TooManyAuthenticationRules {
+                        cluster: cluster.clone(),
+                        policies,
+                        limit: MAX_KEYS[0],
+                    });
+                }
             }
-            for (rules, keys) in [&mut rule_sets.ingress, &mut rule_sets.egress].into_iter().zip(added) {
+        }
+        self.selectors.retain(&used);
+
+        let mut counted = BTreeSet::new();
+        for (subject, rule_sets) in merged.iter_mut().filter(|(subject, _)| !subject.is_host()) {
+            let directions = [&mut rule_sets.ingress, &mut rule_sets.egress].into_iter();
+            for (rules, keys) in directions.zip(added.get(&subject.identity).into_iter().flatten()) {
                 if keys.is_empty() {
                     continue;
                 }
                 let mut extended = rules.clone().unwrap_or_else(RuleSet::allowing_all);
                 for key in keys {
-                    extended.authenticate(key);
+                    extended.authenticate(*key);
                 }
                 // Other pods may keep the set as it was.
                 let cost = if counted.contains(&extended) { 0 } else { extended.len() };
                 if cost > room {
-                    self.lacks_room = true;
+                    self.problem = Some(Problem::NoRoomForAuthentication);
                     continue;
                 }
                 room -= cost;
@@ -118,32 +147,50 @@ impl Authentication {
                 *rules = Some(extended);
             }
         }
-        self.selectors.retain(&used);
     }
 }
 
-/// Adds the keys of one cluster's rules to those for ingress and egress. Returns whether all have room. Small rules come first, so
-/// that a large one cannot displace them.
-fn add_keys<'a>(
-    rules: impl Iterator<Item = &'a AuthenticationRule>,
-    added: &mut [Vec<PolicyKey>; 2],
-    selectors: &mut SelectorCache,
-    context: &PolicyContext<'_>,
-) -> bool {
-    let resolved = rules.map(|rule| {
+impl<'a> Mirrored<'a> {
+    fn new(rule: &'a AuthenticationRule, selectors: &mut SelectorCache, context: &PolicyContext<'_>) -> Self {
         let mut pods = Vec::new();
         context.pods(&rule.subject, false, selectors, &mut pods);
-        (rule.is_ingress, pods, ports(Some(&rule.ports)))
-    });
-    let (mut resolved, mut room): (Vec<_>, _) = (resolved.collect(), MAX_KEYS);
-    resolved.sort_by_key(|(_, pods, ports)| pods.len() * ports.len());
-    for (is_ingress, pods, ports) in resolved {
-        let Some(rest) = room.checked_sub(pods.len() * ports.len()) else { return false };
-        room = rest;
+        // The apiserver appends this condition, and removes those on other namespaces.
+        let namespace = rule.subject.expressions.iter().rfind(|one| one.key.key == NAMESPACE_LABEL);
+        Self {
+            rule,
+            namespace: namespace.and_then(|one| ObjectName::new(one.values.first()?).ok()),
+            pods,
+            ports: ports(Some(&rule.ports)),
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.pods.len() * self.ports.len()
+    }
+}
+
+fn selects(rule: &AuthenticationRule, labels: &Labels) -> bool {
+    rule.peers.iter().any(|peer| peer.selects(labels))
+}
+
+/// Adds the keys of one cluster's rules to those of a pod for ingress and egress. Returns the first rule without room.
+fn add_keys<'a, 'r>(
+    rules: impl Iterator<Item = &'a Mirrored<'r>>,
+    added: &mut [Vec<PolicyKey>; 2],
+) -> Option<&'a Mirrored<'r>> {
+    let (mut of_namespaces, mut of_cluster, mut left_out) = (BTreeMap::<_, usize>::new(), 0, None);
+    for mirrored in rules {
+        let (Mirrored { rule, namespace, pods, ports }, len) = (mirrored, mirrored.len());
+        let of_namespace = of_namespaces.entry(namespace).or_default();
+        if *of_namespace + len > MAX_KEYS[0] || of_cluster + len > MAX_KEYS[1] {
+            left_out = left_out.or(Some(mirrored));
+            continue;
+        }
+        (*of_namespace, of_cluster) = (*of_namespace + len, of_cluster + len);
         let keys = pods.iter().flat_map(|&(kind, peer)| {
             ports.iter().map(move |port| PolicyKey { peer, kind: kind as u8, ..*port })
         });
-        added[usize::from(is_ingress)].extend(keys);
+        added[usize::from(rule.is_ingress)].extend(keys);
     }
-    true
+    left_out
 }

@@ -149,9 +149,13 @@ impl RuleSet {
             .collect();
         let is_needed = |(key, _): &(&PolicyKey, u8)| {
             let (first, last) = ports_of(key).into_inner();
-            ports.iter().any(|(protocol, (start, end))| {
-                [0, *protocol].contains(&key.protocol) && first <= *end && *start <= last
-            })
+            // Of two prefixes that overlap, one contains the other.
+            let within = (key.protocol, (first, 0))..=(key.protocol, (last, u16::MAX));
+            let around = |len: u8| {
+                let rest = u16::MAX >> len;
+                ports.contains(&(key.protocol, (first & !rest, first | rest)))
+            };
+            key.protocol == 0 || ports.range(within).next().is_some() || (0..key.port_prefix_len).any(around)
         };
         let entries =
             self.verdicts().filter(is_needed).map(|(key, verdict)| (key_of(key), verdict, positions(key)));

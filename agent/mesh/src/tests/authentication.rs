@@ -121,12 +121,18 @@ fn a_peer_speaks_only_for_its_own_pods_and_only_while_it_is_connected() {
 }
 
 #[test]
-fn a_huge_rule_of_the_other_end_blocks_no_pod_and_displaces_no_rule() {
-    let mut mesh = shop([of_peer([(1000..10_000).map(tcp).collect(), vec![tcp(80)]])]);
+fn huge_rules_of_the_other_end_block_no_pod_and_displace_no_small_rule() {
+    let many = (0..100).map(|rule| (0..40).map(|port| tcp(1000 + 40 * rule + port)).collect());
+    let mut mesh = shop([of_peer(many.chain([vec![tcp(80)]]))]);
     let web = identity("b", WEB.1);
     assert_eq!(
-        [80, 1000].map(|port| verdict(&mut mesh, CLIENT, Egress, web, port)),
+        [80, 4999].map(|port| verdict(&mut mesh, CLIENT, Egress, web, port)),
         [Some((true, true)), None]
     );
-    assert_eq!(mesh.problems(), [Problem::TooManyAuthenticationRules]);
+    assert!(mesh.desired().policy.len() <= 1025);
+    let policies = "clusterwide policies".to_owned();
+    assert_eq!(
+        mesh.problems(),
+        [Problem::TooManyAuthenticationRules { cluster: cluster("b"), policies, limit: 1024 }]
+    );
 }
