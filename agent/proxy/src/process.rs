@@ -291,7 +291,11 @@ impl Proxy {
     fn admit(&mut self, stream: TcpStream) {
         let Some((packet, arrival)) = Intercepted::of_connection(&stream) else { return };
         self.streams.set_rules(&self.dns.rules());
-        let Some(connection) = self.streams.admit(packet, self.dns.selectors(&packet)) else { return };
+        let Some(connection) = self.streams.admit(packet, self.dns.selectors(&packet)) else {
+            // A reset: the client must not take it for an empty answer.
+            let _ = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
+            return;
+        };
         if let Arrival::Balanced(tag) = arrival {
             self.streams.serve(connection.for_service(self.balancer.directory(), tag), stream);
         } else if arrival == Arrival::Gateway {

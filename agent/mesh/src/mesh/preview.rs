@@ -189,10 +189,17 @@ impl Mesh {
             |peer| PolicyLookup { pod, direction, peer, peer_address, protocol, port: port.to_be_bytes() };
         let explain = |peer| policies.explain(subject, &lookup(peer), self.identity_bits());
         let peer = if is_outside { identity::FIRST_LOCAL } else { peer };
-        let Some(found) = explain(peer) else { return (Effect::Allowed, Vec::new()) };
         let sets =
             policies.subject(subject).and_then(|subject| rules.get(subject)).copied().unwrap_or_default();
         let set = if direction == Direction::Egress { sets.egress } else { sets.ingress };
+        let allowed =
+            proxied.get(&set).and_then(|proxied| proxied.find(&lookup(peer), &[], self.identity_bits()));
+        if allowed.is_some_and(|allowed| allowed.is_authenticated)
+            && self.proxy_rules.trust_domain(peer).is_none()
+        {
+            return (Effect::Dropped, explain(peer).map(|found| found.policies).unwrap_or_default());
+        }
+        let Some(found) = explain(peer) else { return (Effect::Allowed, Vec::new()) };
         if let Some((request, proxied)) = seen.request.as_ref().zip(proxied.get(&set)) {
             let selectors =
                 seen.server_name.as_ref().map(|name| policies.about_name(set, name).1).unwrap_or_default();

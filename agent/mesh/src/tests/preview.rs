@@ -67,6 +67,15 @@ fn only_connections_with_another_verdict_are_listed() {
 }
 
 #[test]
+fn a_rule_with_mtls_drops_the_connections_with_peers_that_are_no_pods() {
+    let ports =
+        Some(vec![PolicyPort { protocol: Protocol::Tcp, port: Some(port_number(443)), end_port: None }]);
+    let rule = PolicyRule { ports, is_authenticated: true, ..PolicyRule::default() };
+    let required = Policy { egress_default_allow: true, ..egress(vec![rule]) };
+    assert_eq!(changes(None, Some(&required)), [Some(Dropped), Some(Dropped), Some(Dropped), None]);
+}
+
+#[test]
 fn requests_have_the_verdict_of_the_proxy() {
     let http = |address, path: &str| PolicyRule {
         ports: Some(vec![PolicyPort { protocol: Protocol::Tcp, port: 443.try_into().ok(), end_port: None }]),

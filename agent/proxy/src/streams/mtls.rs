@@ -27,6 +27,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
+use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -36,7 +37,7 @@ use tracing::warn;
 use super::events::{Details, Recorder};
 use super::lock;
 use super::tls::HELLO_TIMEOUT;
-use super::transport::{Transport, encrypted};
+use super::transport::{Transport, encrypted, reset, socket};
 use crate::control::{Svid, Svids};
 use crate::rules::Rules;
 use crate::sockets::Intercepted;
@@ -128,6 +129,8 @@ impl Authenticator {
         packet: &Intercepted,
         stream: TcpStream,
     ) -> io::Result<(Transport, Peer)> {
+        // A refusal must not look like the regular end of a connection.
+        reset(&stream);
         let parties = self.parties(packet).await.map_err(|error| self.refuse(packet, &error))?;
         let handshake = async {
             let (roots, provider) = (Arc::new(roots(&parties.domain)), Arc::clone(&self.provider));
@@ -139,7 +142,9 @@ impl Authenticator {
             (config.send_tls13_tickets, config.alpn_protocols) = (0, vec![PROTOCOL.to_vec()]);
             Ok(TlsAcceptor::from(Arc::new(config)).accept(stream).await?.into())
         };
-        self.complete(packet, &parties, handshake).await
+        let accepted = self.complete(packet, &parties, handshake).await?;
+        SockRef::from(socket(&accepted.0)).set_linger(None)?;
+        Ok(accepted)
     }
 
     async fn parties(&self, packet: &Intercepted) -> anyhow::Result<Parties> {

@@ -177,13 +177,17 @@ impl Candidate {
 
     /// Whether all traffic of a part of `other` matches this rule.
     fn covers(&self, part: &PolicyRule, other: &Self) -> bool {
-        let has_part = |rule: &PolicyRule| ports_cover(rule, part) && peers_cover(rule, part);
+        // Without the part, its traffic would lose mTLS.
+        let keeps_mtls = |rule: &PolicyRule| rule.deny || rule.is_authenticated || !part.is_authenticated;
+        let has_part =
+            |rule: &PolicyRule| ports_cover(rule, part) && peers_cover(rule, part) && keeps_mtls(rule);
         let covers = implies(&other.subject, &self.subject) && self.rule.rules.iter().any(has_part);
         // Two rules can cover each other. Then one of them has to stay.
         let is_equal = || {
             let mut parts = self.rule.rules.iter().flat_map(single_peers);
             implies(&self.subject, &other.subject)
                 && self.rule.denies() == other.rule.denies()
+                && self.rule.rules.iter().any(|rule| rule.is_authenticated) == part.is_authenticated
                 && parts.all(|part| {
                     other.rule.rules.iter().any(|rule| ports_cover(rule, &part) && peers_cover(rule, &part))
                 })

@@ -154,6 +154,8 @@ fn a_rule_that_another_one_covers_is_reported_once() {
     let port = "toPorts: [{ports: [{port: '80', protocol: TCP}]}]";
     let both = format!("ingress: [{{fromEndpoints: [{cart}], {port}}}, {{fromEndpoints: [{cart}, {web}]}}]");
     only(&cilium("p", &rules(&both)), "M0605 spec.ingress[0]:", "allowed by spec.ingress[1]");
+    let with_mtls = both.replace(port, &format!("{port}, authentication: {{mode: required}}"));
+    assert_eq!(findings(&cilium("p", &rules(&with_mtls)), ""), [""; 0]);
     let equal = format!("ingress: [{{fromEndpoints: [{cart}]}}, {{fromEndpoints: [{cart}]}}]");
     only(&cilium("p", &rules(&equal)), "M0605 spec.ingress[1]:", "allowed by spec.ingress[0]");
     let denied = format!("ingress: [{{fromEndpoints: [{cart}]}}], ingressDeny: [{{fromEntities: [all]}}]");

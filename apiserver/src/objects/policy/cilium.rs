@@ -459,6 +459,11 @@ impl DirectionRule {
         let names_ports = !to_ports.is_empty() || !icmps.is_empty();
         let ports = names_ports.then(|| found.into_iter().flatten().collect::<Vec<_>>());
         if !names_peers && !names_ports {
+            if self.authentication.is_some() {
+                return Err(path
+                    .field("authentication")
+                    .error("the rule has neither peers nor ports, add those that need mTLS"));
+            }
             return Ok(Vec::new());
         }
         let rule = PolicyRule { deny, ..PolicyRule::default() };

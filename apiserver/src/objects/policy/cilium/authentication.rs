@@ -17,7 +17,7 @@ impl Authentication {
     /// Returns the parts of a rule as they are with this setting.
     ///
     /// # Errors
-    /// If the mode is unknown, or the rule is about traffic that cannot have mTLS.
+    /// If the mode lets all handshakes fail, or the rule is about traffic that cannot have mTLS.
     pub(super) fn apply(
         &self,
         path: &FieldPath,
@@ -27,11 +27,16 @@ impl Authentication {
         match self.mode.as_str() {
             "required" => {}
             "disabled" => return Ok(rules),
-            mode => {
-                return Err(path
-                    .field("mode")
-                    .error(format!("unsupported mode {mode:?}, use required or disabled")));
+            "test-always-fail" => {
+                return Err(
+                    path.error("the mode test-always-fail is not supported, use required or disabled")
+                );
             }
+            // If the rule allowed nothing, another one could allow the same traffic without mTLS.
+            mode => warnings.push(
+                path.field("mode")
+                    .error(format!("unknown mode {mode:?} counts as required; use required or disabled")),
+            ),
         }
         if let Some(obstacle) = rules.iter().find_map(obstacle) {
             return Err(path.error(obstacle));
@@ -83,12 +88,13 @@ mod tests {
     #[test]
     fn a_rule_allows_only_what_can_have_mtls() {
         let ports = |protocol| json!([{"ports": [{"port": "53", "protocol": protocol}]}]);
-        let cases: [(&str, Value, &str, &str); 8] = [
+        let cases: [(&str, Value, &str, &str); 9] = [
             ("required", json!({"toEndpoints": [{}]}), "true [Tcp]", ""),
             ("required", json!({"toPorts": ports("ANY")}), "true [Tcp]", ""),
             ("required", json!({"toPorts": ports("UDP")}), "true []", "only TCP can have mTLS"),
             ("disabled", json!({"toPorts": ports("UDP")}), "false [Udp]", ""),
-            ("Required", json!({"toEndpoints": [{}]}), "", "unsupported mode"),
+            ("Required", json!({"toEndpoints": [{}]}), "true [Tcp]", "counts as required"),
+            ("required", json!({}), "", "neither peers nor ports"),
             ("required", json!({"toCIDR": ["10.0.0.0/8"]}), "", "only pods have certificates"),
             ("required", json!({"toFQDNs": [{"matchName": "x.io"}]}), "", "only pods have certificates"),
             ("required", json!({"icmps": [{"fields": [{"type": 8}]}]}), "", "for DNS and ICMP"),
