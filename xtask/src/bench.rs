@@ -36,9 +36,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
-    let needs_no_peer = |option: &OsString| {
-        ["--alone", "--help", "--keep-alive", "--peer", "-h"].iter().any(|name| option == name)
-    };
+    let needs_no_peer =
+        |option: &OsString| ["--alone", "--help", "--peer", "-h"].iter().any(|name| option == name);
     if args.name == "kvstore" {
         if !args.rest.iter().any(needs_no_peer) {
             let cache = Cache::open()?;

@@ -35,7 +35,7 @@ pub(crate) struct Args {
     #[arg(long = "case", value_name = "OUTAGE")]
     cases: Vec<Outage>,
     /// Only the clients with keep-alive, whose requests are balanced one by one
-    #[arg(long, conflicts_with_all = ["cases", "write"])]
+    #[arg(long, requires = "alone", conflicts_with_all = ["cases", "write"])]
     keep_alive: bool,
     #[command(flatten)]
     options: Options,

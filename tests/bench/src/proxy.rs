@@ -82,7 +82,11 @@ impl Args {
             &json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}).to_string(),
         )?;
         let _nginx = start_nginx(far.host(), folder)?;
-        let first = try_wait_until("the proxy", WAIT_TIMEOUT, || node.find_process("landbridge-proxy"))?;
+        // If it were still starting, it would take over from its successor.
+        let socket = node.data_folder()?.join("proxy/proxy.sock");
+        let first = try_wait_until("the proxy", WAIT_TIMEOUT, || {
+            node.find_process("landbridge-proxy").filter(|_| socket.exists())
+        })?;
         let proxy = start_successor(&node, self.proxy.as_deref(), &["--threads", "1"])?;
         try_wait_until("the handover", WAIT_TIMEOUT, || !node.processes().contains(&first))?;
         let envoy = [0, 1].map(|version| {
