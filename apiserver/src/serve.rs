@@ -127,7 +127,7 @@ impl Apiserver {
             store: publishers_client.clone(),
             origin: config.origin.clone(),
         };
-        let issuing = issuer.run(is_publisher.clone());
+        let issuing = Box::pin(issuer.run(is_publisher.clone()));
         record_tasks.spawn_cancellable("certificates of pods", async {
             issuing.await;
             // The publisher has ended, and its error is the one to report.

@@ -51,12 +51,9 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     {
         earlier_build(EARLIER_BUILD, "landbridge-apiserver")?;
     }
-    if args.name == "failover" {
-        if !args.rest.iter().any(needs_no_peer) {
-            earlier_build(BEFORE_SECOND_TRIES, "landbridge-cni")?;
-            args.rest
-                .extend(["--peer".into(), earlier_build(BEFORE_SECOND_TRIES, "landbridge-agent")?.into()]);
-        }
+    if args.name == "failover" && !args.rest.iter().any(needs_no_peer) {
+        earlier_build(BEFORE_SECOND_TRIES, "landbridge-cni")?;
+        args.rest.extend(["--peer".into(), earlier_build(BEFORE_SECOND_TRIES, "landbridge-agent")?.into()]);
     }
     if ["apply", "dns", "encryption", "failover", "proxy"].iter().any(|name| args.name == *name) {
         for package in ["landbridge-demo", "landbridge-proxy", "landbridge-wireguard"] {

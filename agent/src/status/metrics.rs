@@ -142,7 +142,7 @@ fn encode_report(
         [("agent", report.certificate), ("workloads", report.workload_certificate)].into_iter();
     let certificates =
         certificates.filter_map(|(name, validity)| Some((name.to_owned(), validity?.from..=validity?.until)));
-    encode_certificates(encoder, &Vec::from_iter(certificates))?;
+    encode_certificates(encoder, &certificates.collect::<Vec<_>>())?;
 
     let problems = i64::try_from(report.problems.len()).unwrap_or(i64::MAX);
     let help = "Records and objects that the agent cannot use";

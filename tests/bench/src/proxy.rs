@@ -65,22 +65,7 @@ impl Args {
         let rules: Vec<Value> = (0..RULES)
             .map(|number| json!({"method": "GET", "path": format!("/api/{number}/[a-z]+")}))
             .collect();
-        let ports =
-            |ports: &[u16]| ports.iter().map(|port| json!({"port": port.to_string()})).collect::<Vec<_>>();
-        let topics = ["produce", "consume"].map(|role| json!({"role": role, "topic": "payments"}));
-        let to_ports = json!([
-            {"ports": ports(&[OPEN[0], OPEN[1], 9096])},
-            {"ports": ports(&RULED), "rules": {"http": rules}},
-            {"ports": ports(&[9092]), "rules": {"kafka": topics}},
-        ]);
-        mesh.a.apply("rules.yaml", &policy("web", "ingress", &to_ports))?;
-        let metadata = json!({"name": "nginx", "namespace": "shop", "annotations": {"service.cilium.io/lb-l7": "enabled"}});
-        let spec = json!({"clusterIP": SERVICE, "selector": {"app": "web"}, "internalTrafficPolicy": "Local",
-            "ports": OPEN.map(|port| json!({"name": format!("p{port}"), "port": port, "appProtocol": if port == OPEN[0] { "http" } else { "h2c" }}))});
-        mesh.a.apply(
-            "nginx.yaml",
-            &json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}).to_string(),
-        )?;
+        declare(&mesh, &rules)?;
         let _nginx = start_nginx(far.host(), folder)?;
         // If it were still starting, it would take over from its successor.
         let socket = node.data_folder()?.join("proxy/proxy.sock");
@@ -168,6 +153,28 @@ impl Args {
         }
         Ok(report)
     }
+}
+
+/// Declares the rules of the server, and its balanced service.
+fn declare(mesh: &Mesh, rules: &[Value]) -> Result<()> {
+    let ports =
+        |ports: &[u16]| ports.iter().map(|port| json!({"port": port.to_string()})).collect::<Vec<_>>();
+    let topics = ["produce", "consume"].map(|role| json!({"role": role, "topic": "payments"}));
+    let to_ports = json!([
+        {"ports": ports(&[OPEN[0], OPEN[1], 9096])},
+        {"ports": ports(&RULED), "rules": {"http": rules}},
+        {"ports": ports(&[9092]), "rules": {"kafka": topics}},
+    ]);
+    mesh.a.apply("rules.yaml", &policy("web", "ingress", &to_ports))?;
+    let metadata =
+        json!({"name": "nginx", "namespace": "shop", "annotations": {"service.cilium.io/lb-l7": "enabled"}});
+    let spec = json!({"clusterIP": SERVICE, "selector": {"app": "web"}, "internalTrafficPolicy": "Local",
+            "ports": OPEN.map(|port| json!({"name": format!("p{port}"), "port": port, "appProtocol": if port == OPEN[0] { "http" } else { "h2c" }}))});
+    mesh.a.apply(
+        "nginx.yaml",
+        &json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}).to_string(),
+    )?;
+    Ok(())
 }
 
 impl Contender<'_> {

@@ -205,7 +205,7 @@ mod tests {
         let due_at = |hours, ca: &str| {
             let pods = [1, 2].map(|identity| (identity, NamespacedName::new("shop", "web").unwrap())).into();
             let wanted = WantedCertificates { pods, ca: ca.to_owned() };
-            Vec::from_iter(due(&held, &wanted, start + Duration::from_hours(hours)).into_keys())
+            due(&held, &wanted, start + Duration::from_hours(hours)).into_keys().collect::<Vec<_>>()
         };
         assert_eq!(due_at(15, &ca), [2]);
         assert_eq!(due_at(16, &ca), [1, 2]);

@@ -24,8 +24,8 @@ impl Mesh {
         };
         let mtls =
             (allowed.is_authenticated && is_allocated(peer)).then(|| self.mtls_step(endpoint.identity, peer));
-        let mut steps =
-            Vec::from_iter(mtls.into_iter().chain(self.request_step(endpoint, (set, &allowed), request)));
+        let mut steps: Vec<_> =
+            mtls.into_iter().chain(self.request_step(endpoint, (set, &allowed), request)).collect();
         if direction == Direction::Egress {
             steps.reverse();
         }

@@ -108,7 +108,7 @@ mod tests {
                 format!(
                     "{} {:?}",
                     rule.is_authenticated,
-                    Vec::from_iter(rule.ports.iter().flatten().map(|port| port.protocol))
+                    rule.ports.iter().flatten().map(|port| port.protocol).collect::<Vec<_>>()
                 )
             });
             assert_eq!(found.collect::<Vec<_>>().concat(), expected, "{rule}");
