@@ -421,7 +421,7 @@ mod tests {
     fn an_unknown_verdict_denies() {
         let mut tables = Tables::default();
         let key = PolicyKey { set: PolicySet(1), kind: PeerKind::Any as u8, ..PolicyKey::default() };
-        tables.rules.insert(key, PolicyEntry { verdict: 9, ..PolicyEntry::default() });
+        tables.rules.insert(key, PolicyEntry { verdict: 0x81, ..PolicyEntry::default() });
         assert_eq!(ask(&tables, 1, identity::WORLD, 0, 6, 80), Decision::Deny);
     }
 }
