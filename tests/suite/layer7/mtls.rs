@@ -201,7 +201,10 @@ fn expect_drop(scene: &Scene, from: &str, (cluster, to): (&str, &str)) {
         assert!(scene.host(from).inside(connect).unwrap().is_err());
         scene.mesh.dropped_packets(cluster, AUTHENTICATION_REQUIRED).unwrap() > before
     });
-    scene.expect(&format!("observe {cluster} --verdict DROPPED"), "Authentication required DROPPED");
+    scene.expect(
+        &format!("observe {cluster} --verdict DROPPED --port {PORT}"),
+        "Authentication required DROPPED",
+    );
 }
 
 #[test]
