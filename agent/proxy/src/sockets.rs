@@ -27,7 +27,7 @@ const BACKLOG: i32 = 4096;
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Enough for three SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Source ports towards a server whose client has a proxy, too. Linux selects higher ones for pods.
+/// Source ports for a connection that comes from another proxy. Linux selects higher ones for pods.
 const SECOND_HOP_PORTS: Range<u16> = 10_000..32_768;
 /// A client has at most 4,096 connections, so that a port is taken with a probability of 0.2.
 const PORT_TRIES: u32 = 16;

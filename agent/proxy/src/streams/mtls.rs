@@ -200,7 +200,7 @@ impl Parties {
         Ok(SpiffeId::identity_name(&self.domain.cluster, self.peer).try_into()?)
     }
 
-    /// The handshake has verified the chain. This checks whom it is for.
+    /// The handshake has verified the chain. This checks the names in the certificate.
     fn check(&self, session: &CommonState) -> anyhow::Result<(Peer, SpiffeId)> {
         ensure!(session.alpn_protocol() == Some(PROTOCOL), "the peer is no proxy of Landbridge");
         let Some([certificate]) = session.peer_certificates() else {

@@ -74,7 +74,7 @@ impl WorkloadCertificateKeeper {
             let updated = if let Some(wanted) = &wanted { self.update(wanted).await } else { Ok(()) };
             let problem = updated.err().map(|error| format!("{error:#}"));
             let is_failing = problem.is_some();
-            // The first failure is often a pod whose labels have just changed.
+            // A change of labels can make one request fail, so only a second failure is reported.
             self.report(problem.filter(|_| pause > FIRST_PAUSE));
             pause = if is_failing { (2 * pause).min(CHECK_INTERVAL) } else { FIRST_PAUSE };
             if let Ok(Err(_)) =
@@ -168,7 +168,7 @@ impl WorkloadCertificateKeeper {
     }
 }
 
-/// Returns the identities whose certificate is missing, is near its end, or is not of the CA that signs now.
+/// Returns the identities that need a new certificate: it is missing, expires soon, or is of a former CA.
 fn due<'a>(
     held: &Svids,
     wanted: &'a WantedCertificates,
