@@ -332,6 +332,15 @@ impl Budget {
     }
 }
 
+/// Returns the calls per second that a node can make: `planned`, or fewer if it is clearly too busy for them.
+///
+/// `phases` has the calls and the length of each phase so far. The best one counts, because a single stall empties a short phase.
+pub(crate) fn achieved_rate(planned: u32, phases: [(u32, Duration); 2]) -> u32 {
+    let rates = phases.map(|(calls, time)| u64::from(calls) * 1000 / millis(time).max(1000));
+    let best = rates.into_iter().max().unwrap_or_default();
+    if best * 5 < u64::from(planned) * 4 { u32::try_from(best).unwrap_or(planned) } else { planned }
+}
+
 #[cfg(test)]
 pub(crate) mod tests {
     use proptest::prelude::*;
@@ -416,6 +425,18 @@ pub(crate) mod tests {
         assert_eq!(budget.errors(), 12);
         assert!(budget.allows(12) && !budget.allows(13));
         assert!(!Budget::new(0.0, 200, Duration::from_mins(1)).allows(1));
+    }
+
+    #[test]
+    fn a_busy_node_lowers_the_rate_but_a_stall_does_not() {
+        let rate = |phases: [(u32, u64); 2]| {
+            achieved_rate(200, phases.map(|(calls, time)| (calls, Duration::from_millis(time))))
+        };
+        assert_eq!(rate([(1900, 10_000), (0, 0)]), 200);
+        assert_eq!(rate([(500, 10_000), (80, 2000)]), 50);
+        assert_eq!(rate([(4, 1300), (340, 1700)]), 200);
+        // The first calls of a phase say little.
+        assert_eq!(rate([(500, 10_000), (5, 10)]), 50);
     }
 
     proptest! {

@@ -19,7 +19,7 @@ use super::fault::{DrillFault, FaultArgs, Percent, Place};
 use super::history::Folder;
 use super::lease::{LEASE, Stopped};
 use super::load::Load;
-use super::measure::{Budget, Call, Phases, measure, millis, percent};
+use super::measure::{Budget, Call, Phases, achieved_rate, measure, millis, percent};
 use super::narrator::Narrator;
 use super::preflight::{Plan, Wish};
 use super::report::{BudgetUse, DrillResult, Report, seconds};
@@ -241,7 +241,7 @@ impl Run {
             escaped(service),
             escaped(&plan.source.name)
         ))?;
-        let budget = self.budget(*rate);
+        let budget = self.limit().budget(*rate);
         let end = if self.keep_going { "are too many" } else { "end the fault" };
         narrator.say(format_args!(
             "Limit: more than {} errors ({}) {end}; Ctrl-C ends it, too",
@@ -250,8 +250,9 @@ impl Run {
         ))
     }
 
-    fn budget(&self, rate: u32) -> Budget {
-        Budget::new(self.max_errors.0, rate, *self.load.duration + *self.load.recovery)
+    fn limit(&self) -> Limit {
+        let LoadArgs { rate, duration, recovery, .. } = self.load;
+        Limit { max_percent: self.max_errors.0, rate, time: *duration + *recovery }
     }
 
     async fn drill(&self, plan: &Plan, narrator: Narrator) -> anyhow::Result<ExitCode> {
@@ -269,13 +270,15 @@ impl Run {
             signals,
             narrator,
             phases: Phases::default(),
-            budget: self.budget(self.load.rate),
+            limit: self.limit(),
             timeout: *self.load.timeout,
             aborted: 0,
             keep_going: self.keep_going,
             force: self.consent.force,
             avoided,
             errors: 0,
+            calls: 0,
+            baseline_calls: 0,
             progress: Some((Progress::start("drill"), self.load.total())),
         };
         // In case this program is killed.
@@ -329,7 +332,7 @@ impl Run {
                 (DrillResult::Failed, "no call was measured since the start of the fault".to_owned())
             }
             // There can be fewer calls than planned.
-            None if drill.budget.allows(errors) && percent(errors, calls) <= self.max_errors.0 => {
+            None if drill.budget().allows(errors) && percent(errors, calls) <= self.max_errors.0 => {
                 let during =
                     measurement.phases.get(1).map_or(0, |fault| fault.end_millis - fault.start_millis);
                 if measurement.times.recover_millis.unwrap_or(during) > millis(*self.max_recovery) {
@@ -361,7 +364,7 @@ impl Run {
             message,
             budget: BudgetUse {
                 max_percent: self.max_errors.0,
-                max_errors: drill.budget.errors(),
+                max_errors: drill.budget().errors(),
                 errors,
                 calls,
             },
@@ -392,13 +395,28 @@ impl Run {
     }
 }
 
+/// `--max-errors`, and the planned calls that it is a share of.
+#[derive(Clone, Copy)]
+struct Limit {
+    max_percent: f64,
+    /// Calls per second.
+    rate: u32,
+    time: Duration,
+}
+
+impl Limit {
+    fn budget(self, rate: u32) -> Budget {
+        Budget::new(self.max_percent, rate, self.time)
+    }
+}
+
 /// A drill with its load.
 struct Running {
     load: Load,
     signals: Signals,
     narrator: Narrator,
     phases: Phases,
-    budget: Budget,
+    limit: Limit,
     /// Of a call.
     timeout: Duration,
     /// Connections of real clients that agents have closed since the start of the fault.
@@ -409,6 +427,9 @@ struct Running {
     avoided: Option<String>,
     /// In this phase and the former ones since the start of the fault.
     errors: u32,
+    /// In the same time as `errors`.
+    calls: u32,
+    baseline_calls: u32,
     /// With the planned time of all phases. `None` after them.
     progress: Option<(Progress, Duration)>,
 }
@@ -426,11 +447,7 @@ impl Running {
         }
         if stop.is_none() {
             self.errors = 0;
-            // A busy node makes fewer calls than planned.
-            let rate = self.load.calls.len() as u64 * 1000 / millis(self.load.start.elapsed()).max(1);
-            if rate * 5 < u64::from(times.rate) * 4 {
-                self.budget = run.budget(u32::try_from(rate).unwrap_or(times.rate));
-            }
+            self.baseline_calls = std::mem::take(&mut self.calls);
             self.phases.fault_on = Some(self.load.start.elapsed());
             // With dangers, the user has accepted nodes without the fault.
             stop = match plan.lease.inject(plan.dangers.is_empty()).await {
@@ -525,9 +542,11 @@ impl Running {
             let from = self.phases.fault_on.unwrap_or_default();
             let new =
                 self.load.calls.iter().rev().take(count).filter(|call| call.counts_at(self.phases) >= from);
-            let failed = new.filter(|call| call.error.is_some()).count();
-            self.errors = self.errors.saturating_add(u32::try_from(failed).unwrap_or(u32::MAX));
-            if !self.keep_going && !self.budget.allows(self.errors) {
+            for call in new {
+                self.calls = self.calls.saturating_add(1);
+                self.errors = self.errors.saturating_add(call.error.is_some().into());
+            }
+            if !self.keep_going && !self.budget().allows(self.errors) {
                 self.tell("too many errors");
                 return Some(Stop::TooManyErrors);
             }
@@ -538,6 +557,15 @@ impl Running {
             let phases = Phases { end: now, ..self.phases };
             self.narrator.observe(&self.load.calls, phases, self.avoided.as_deref(), self.timeout);
         }
+    }
+
+    /// A busy node makes fewer calls than planned, so fewer may fail.
+    fn budget(&self) -> Budget {
+        let now = if self.phases.end.is_zero() { self.load.start.elapsed() } else { self.phases.end };
+        let rate = self.phases.fault_on.map_or(self.limit.rate, |on| {
+            achieved_rate(self.limit.rate, [(self.baseline_calls, on), (self.calls, now.saturating_sub(on))])
+        });
+        self.limit.budget(rate)
     }
 
     fn tell(&mut self, event: &str) {
