@@ -321,6 +321,20 @@ impl IpOwner {
     }
 }
 
+/// Gives `set` a record, or `None` if it is deleted or invalid. So an invalid record does not leave its former value in use.
+pub(crate) fn set_record<T: LandbridgeRecord>(
+    key: &str,
+    value: Option<&[u8]>,
+    set: impl FnOnce(Option<T>),
+) -> Result<(), RecordError> {
+    let (record, result) = match value.map(|value| T::decode(key, value)).transpose() {
+        Ok(record) => (record, Ok(())),
+        Err(error) => (None, Err(error)),
+    };
+    set(record);
+    result
+}
+
 /// Sets a record of this cluster, or deletes it if there is no value.
 pub(crate) fn own_record<T: LandbridgeRecord>(
     records: &mut BTreeMap<NamespacedName, T>,

@@ -14,7 +14,7 @@ use super::{BlockUsers, Mesh, Peer};
 use crate::ApplyError;
 use crate::address_ranges::Range;
 use crate::nodes::topology::{Claim, MeshNode, Topology};
-use crate::records::{Records, own_record};
+use crate::records::{Records, own_record, set_record};
 
 /// The key prefixes that agents read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,10 +196,10 @@ impl Mesh {
             return Ok(());
         }
         if parsed == ClientTraffic::key() {
-            let decoded = value.map(|value| ClientTraffic::decode(key, value)).transpose();
-            self.traffic.set_clients(decoded.as_ref().ok().cloned().flatten().unwrap_or_default());
+            let applied =
+                set_record(key, value, |clients| self.traffic.set_clients(clients.unwrap_or_default()));
             self.note_traffic();
-            return Ok(decoded.map(drop)?);
+            return Ok(applied?);
         }
         let segments: Vec<_> = parsed.segments().collect();
         if let [folder @ ("peer-drains" | "peer-trust-bundles" | "peer-authentication-rules"), peer] =
@@ -252,10 +252,10 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let decoded = value.map(|value| Drains::decode(key, value)).transpose();
-        self.traffic.set_drains(cluster, decoded.as_ref().ok().cloned().flatten().unwrap_or_default());
+        let applied =
+            set_record(key, value, |drains| self.traffic.set_drains(cluster, drains.unwrap_or_default()));
         self.note_traffic();
-        Ok(decoded.map(drop)?)
+        Ok(applied?)
     }
 
     fn apply_service(

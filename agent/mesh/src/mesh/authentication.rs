@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::{
-    AuthenticationRules, ClusterName, LandbridgeRecord as _, NamespacedName, TrustBundle,
-};
+use landbridge_kvstore_schema::{ClusterName, NamespacedName};
 
 use super::Mesh;
+use crate::records::set_record;
 use crate::{ApplyError, TrustDomain};
 
 /// The certificates that the node should have.
@@ -53,10 +52,10 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let decoded = value.map(|value| TrustBundle::decode(key, value)).transpose();
-        self.policies.authentication.set_bundle(cluster, decoded.clone().ok().flatten());
+        let applied =
+            set_record(key, value, |bundle| self.policies.authentication.set_bundle(cluster, bundle));
         self.note_policies();
-        Ok(decoded.map(drop)?)
+        Ok(applied?)
     }
 
     pub(super) fn apply_authentication_rules(
@@ -65,9 +64,8 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let decoded = value.map(|value| AuthenticationRules::decode(key, value)).transpose();
-        self.policies.authentication.set_rules(peer, decoded.clone().ok().flatten());
+        let applied = set_record(key, value, |rules| self.policies.authentication.set_rules(peer, rules));
         self.note_policies();
-        Ok(decoded.map(drop)?)
+        Ok(applied?)
     }
 }
