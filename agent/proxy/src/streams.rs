@@ -17,6 +17,7 @@ mod balancer;
 mod events;
 mod gateway;
 mod guard;
+mod handshake;
 mod http;
 mod kafka;
 mod mtls;

@@ -33,7 +33,7 @@ pub(crate) use self::caller::Caller;
 pub(super) use self::caller::{OpenRequest, Try};
 pub(super) use self::certificates::BackendTls;
 use self::choice::Frontend;
-pub(super) use self::pool::{Dial, Fault, MAX_HEAD_BYTES, SEND_BUFFER_BYTES};
+pub(super) use self::pool::{Dial, Fault};
 pub(super) use self::replay::Replay;
 pub(super) use self::routes::{LocalGateway, Routes};
 use super::lock;

@@ -9,22 +9,16 @@ use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper::rt::Executor;
 use hyper::{Request, Response, Version};
-use hyper_util::rt::TokioIo;
 use socket2::SockRef;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{BackendTls, Replay};
 use crate::sockets::Intercepted;
-use crate::streams::lock;
 use crate::streams::mtls::Authenticator;
-use crate::streams::server_stream::ServerStream;
 use crate::streams::transport::{Transport, plain, socket};
+use crate::streams::{handshake, lock};
 
-/// Limit for the headers of a request, and for a read of HTTP/1.
-pub(in crate::streams) const MAX_HEAD_BYTES: u32 = 64 << 10;
-/// What a stream of HTTP/2 may queue for a side that does not read.
-pub(in crate::streams) const SEND_BUFFER_BYTES: usize = 32 << 10;
 /// The windows of HTTP/2, for a stream and for a connection. Streams that stall cannot use up the second.
 const WINDOWS: [u32; 2] = [128 << 10, (128 << 10) * MAX_STREAMS];
 /// Further streams get another connection. Servers should allow so many (RFC 9113, section 6.5.2).
@@ -198,12 +192,7 @@ impl Pool {
     }
 
     async fn open_http1(&self, to: (&Intercepted, &Dial)) -> Result<http1::SendRequest<Replay>, Fault> {
-        let mut builder = http1::Builder::new();
-        builder.writev(false).preserve_header_case(true).max_buf_size(MAX_HEAD_BYTES as usize);
-        let (sender, connection) = builder
-            .handshake(TokioIo::new(ServerStream::new(connect(to).await?)))
-            .await
-            .map_err(|_| Fault::Refused)?;
+        let (sender, connection) = handshake::http1(connect(to).await?).await.map_err(|_| Fault::Refused)?;
         UntilLost::new(&self.lost).execute(connection.with_upgrades());
         Ok(sender)
     }
@@ -224,11 +213,9 @@ impl Pool {
     }
 
     async fn open_http2(&self, to: (&Intercepted, &Dial)) -> Result<http2::SendRequest<Replay>, Fault> {
-        let mut builder = http2::Builder::new(UntilLost::new(&self.lost));
-        builder.max_send_buf_size(SEND_BUFFER_BYTES).max_header_list_size(MAX_HEAD_BYTES);
-        builder.initial_stream_window_size(WINDOWS[0]).initial_connection_window_size(WINDOWS[1]);
-        let (sender, connection) =
-            builder.handshake(TokioIo::new(connect(to).await?)).await.map_err(|_| Fault::Refused)?;
+        let (sender, connection) = handshake::http2(connect(to).await?, UntilLost::new(&self.lost), WINDOWS)
+            .await
+            .map_err(|_| Fault::Refused)?;
         UntilLost::new(&self.lost).execute(connection);
         Ok(sender)
     }

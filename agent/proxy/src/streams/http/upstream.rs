@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::{Request, Response, Version};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioExecutor;
 use tokio::sync::{Mutex, Notify};
 use tracing::debug;
 
+use super::Error;
 use super::request::Refusal;
-use super::{Error, MAX_HEAD_BYTES, SEND_BUFFER_BYTES};
-use crate::streams::Connection;
-use crate::streams::server_stream::ServerStream;
+use crate::streams::{Connection, handshake};
 
 pub(super) struct Upstream {
     /// Those of HTTP/2, for a stream and for the connection.
@@ -125,19 +124,11 @@ impl Upstream {
         let (stream, state) = (client.connect().await?, Arc::clone(&self.state));
         state.is_connected.store(true, Relaxed);
         if version == Version::HTTP_2 {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
-            builder
-                .max_send_buf_size(SEND_BUFFER_BYTES)
-                .initial_stream_window_size(self.windows[0])
-                .initial_connection_window_size(self.windows[1]);
-            let (sender, connection) =
-                builder.max_header_list_size(MAX_HEAD_BYTES).handshake(TokioIo::new(stream)).await?;
+            let (sender, connection) = handshake::http2(stream, TokioExecutor::new(), self.windows).await?;
             tokio::spawn(state.drive(connection));
             return Ok(Sender::Http2(sender));
         }
-        let mut builder = http1::Builder::new();
-        builder.writev(false).preserve_header_case(true).max_buf_size(MAX_HEAD_BYTES as usize);
-        let (sender, connection) = builder.handshake(TokioIo::new(ServerStream::new(stream))).await?;
+        let (sender, connection) = handshake::http1(stream).await?;
         tokio::spawn(state.drive(connection.with_upgrades()));
         Ok(Sender::Http1(sender))
     }
