@@ -184,6 +184,14 @@ impl Deployment {
         manifest::write_one(name, manifest, &self.manifests)
     }
 
+    /// Deletes a manifest of [`Self::apply`], and so its objects.
+    ///
+    /// # Errors
+    /// [`DeploymentError`] if there is no such file.
+    pub fn delete(&self, name: &str) -> Result<(), DeploymentError> {
+        manifest::delete_one(name, &self.manifests)
+    }
+
     /// Kills all apiservers (SIGKILL) and starts them again.
     ///
     /// # Errors

@@ -116,7 +116,7 @@ pub(super) fn only_the_proxies_see_the_bytes(scene: &mut Scene) {
         let flow = format!("mtls FORWARDED (mTLS from {} to {})", id("a"), id("b"));
         scene.expect(&format!("observe {cluster} --type l7 --port {GREETER}"), &flow);
     }
-    scene.mesh.b.apply("mtls.yaml", &required("nobody", "ingress", &port(GREETER))).unwrap();
+    scene.mesh.b.delete("mtls.yaml").unwrap();
     for from in ["client-a1", "client-b2"] {
         scene.wait_for_mtls(from, ("web-b1", GREETER), false);
     }
@@ -266,7 +266,7 @@ fn connections_outlive_agents_apiservers_and_rules_but_not_the_trust() {
     wait_until("the metric", || {
         scene.metrics("a1").contains("expiry_timestamp_seconds{certificate=\"workloads\"}")
     });
-    scene.mesh.b.apply("mtls.yaml", &required("nobody", "ingress", &port(PORT))).unwrap();
+    scene.mesh.b.delete("mtls.yaml").unwrap();
     scene.wait_for_mtls("client-a1", ("web-b1", PORT), false);
     both_work(&scene);
 

@@ -122,6 +122,12 @@ pub(super) fn write_one(name: &str, text: &str, folder: &Path) -> Result<(), Dep
     Manifest { path: name.into(), number: 0, text: text.to_owned(), pod: None }.write(folder, text)
 }
 
+/// Deletes the file that [`write_one`] has written.
+pub(super) fn delete_one(name: &str, folder: &Path) -> Result<(), DeploymentError> {
+    let path = with_suffix(&folder.join(name).with_extension(""), "-0.yaml");
+    fs::remove_file(&path).map_err(DeploymentError::file("delete", &path))
+}
+
 impl Manifest {
     /// Writes the manifest of a pod with the status Ready.
     pub(super) fn write_ready(&self, folder: &Path, addresses: &[IpAddr]) -> Result<(), DeploymentError> {
