@@ -376,14 +376,17 @@ impl Netlink {
         outcome.map_err(failed(format!("add the rule for the mark {bits:#x}")))
     }
 
-    /// Lets packets from an address use another routing table if the bits `mask` of their mark are `mark`.
+    /// Lets local sockets with an address use another routing table if the bits `mask` of their mark are `mark`.
+    ///
+    /// Packets that arrive from this address do not match.
     pub(crate) async fn add_rule_from_with_mark(
         &self,
         address: IpAddr,
         (mark, mask): (u32, u32),
         table: u32,
     ) -> Result<(), NetlinkError> {
-        let mut rule = self.handle.rule().add().fw_mark(mark).table_id(table).action(RuleAction::ToTable);
+        let rule = self.handle.rule().add().input_interface("lo".to_owned());
+        let mut rule = rule.fw_mark(mark).table_id(table).action(RuleAction::ToTable);
         rule.message_mut().attributes.push(RuleAttribute::FwMask(mask));
         let outcome = match address {
             IpAddr::V4(address) => rule.v4().source_prefix(address, 32).execute().await,
