@@ -103,7 +103,7 @@ pub(super) fn requests_reach_both_clusters(scene: &Scene) {
         "b/shop/web-b1",
     ];
     assert!(hops.iter().all(|hop| answer.contains(hop)), "{answer}");
-    scene.mesh.a.apply("gateway.yaml", &object("Service", "gone", &json!({"ports": [{"port": 1}]}))).unwrap();
+    scene.mesh.a.delete("gateway.yaml").unwrap();
     wait_until("the Gateway to leave its node", || {
         let names = scene.expect("bpf ipcache list a/a1", "client-a1");
         if names.contains("door.gateway") { Err(names) } else { Ok(()) }
@@ -152,6 +152,38 @@ fn policies_see_the_identity_of_a_gateway() {
     statuses(OUTSIDE, "GET /other", 403);
     statuses(OUTSIDE, "GET /shop/public", 200);
     assert_eq!(scene.status("client-a1", to, "GET /shop/public"), 0);
+}
+
+#[test]
+fn a_request_does_not_go_round_between_gateways() {
+    let Some(scene) = Scene::start("gwloop", Flags::default(), "") else { return };
+    scene.open_gateway(&[]);
+    let ([to, _], hatch) = (gateway(80), "172.30.1.238");
+    let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
+    let spec =
+        json!({"gatewayClassName": "landbridge", "addresses": [{"value": hatch}], "listeners": listeners});
+    let mut objects = vec![object("Gateway", "hatch", &spec)];
+    let door = to.ip().to_string();
+    for (name, parent, path, next) in [
+        ("self", "door", "/self", &*door),
+        ("there", "door", "/loop", hatch),
+        ("back", "hatch", "/loop", &door),
+    ] {
+        let rule =
+            json!({"matches": [{"path": {"value": path}}], "backendRefs": [{"name": name, "port": 80}]});
+        let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+            "metadata": {"name": name, "namespace": "shop", "labels": {"kubernetes.io/service-name": name}},
+            "ports": [{"port": 80}], "endpoints": [{"addresses": [next]}]});
+        objects.extend([
+            object("HTTPRoute", name, &json!({"parentRefs": [{"name": parent}], "rules": [rule]})),
+            object("Service", name, &json!({"ports": [{"port": 80}]})),
+            slice.to_string(),
+        ]);
+    }
+    scene.mesh.a.apply("loop.yaml", &objects.join("\n---\n")).unwrap();
+    scene.wait_for("client-a1", to, "GET /self", 502);
+    scene.wait_for("client-a1", to, "GET /loop", 508);
+    assert_eq!(scene.status("client-a1", to, "GET /shop"), 200);
 }
 
 #[test]

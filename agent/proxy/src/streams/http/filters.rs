@@ -16,6 +16,8 @@ use hyper::{Method, Response, StatusCode, Uri, Version};
 use landbridge_agent_mesh::changed_path;
 use landbridge_kvstore_schema::{Cors, Filters, Header, HeaderChanges, PathChange, Redirect};
 
+/// Real requests pass a few proxies.
+const MAX_HOPS: usize = 32;
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const DEFAULT_MAX_AGE: u32 = 5;
@@ -48,6 +50,13 @@ pub(super) fn host(headers: &HeaderMap) -> Cow<'_, str> {
 pub(super) fn joined<'a>(headers: &'a HeaderMap, name: &str, separator: &[u8]) -> Option<Cow<'a, [u8]>> {
     let values = headers.get_all(name).iter().map(|value| Cow::from(value.as_bytes()));
     values.reduce(|all, next| [&all, separator, &next].concat().into())
+}
+
+/// Whether a request has passed so many proxies that it goes round in a loop. Each round would take another connection.
+pub(super) fn is_in_loop(headers: &HeaderMap) -> bool {
+    let clients =
+        headers.get_all(FORWARDED_FOR).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    clients.count() >= MAX_HOPS
 }
 
 /// Appends the client, and replaces what it says about its protocol.

@@ -41,6 +41,7 @@ pub(super) enum Refusal {
     InvalidRoute,
     Misdirected,
     BackendTls,
+    Loop,
 }
 
 /// The parts of a request that rules look at, besides its headers.
@@ -101,6 +102,11 @@ impl Refusal {
                 StatusCode::SERVICE_UNAVAILABLE,
                 14,
                 "The TLS of the server does not fit its BackendTLSPolicy",
+            ),
+            Self::Loop => (
+                StatusCode::LOOP_DETECTED,
+                13,
+                "The request has passed too many proxies; its routes form a loop",
             ),
             Self::Interrupted => {
                 (StatusCode::BAD_GATEWAY, 14, "The connection to the server has ended before the response")

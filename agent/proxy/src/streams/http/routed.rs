@@ -177,6 +177,7 @@ fn find<'a>(
     let host = filters::host(&request.headers);
     let table = match parent {
         Parent::Service(_) => of_service.ok_or(Refusal::NoRoute)?,
+        Parent::Gateway(_) if filters::is_in_loop(&request.headers) => return Err(Refusal::Loop),
         Parent::Gateway(at) => {
             let found = at.listener(routes, &host).ok_or(Refusal::NoRoute)?;
             let expected =
