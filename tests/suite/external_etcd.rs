@@ -11,6 +11,7 @@ use landbridge_lab::{Etcd, Flags, Lab, LabName, LabSpec, Programs, try_wait_unti
 use serde_json::{Value, json};
 
 use self::certificates::write_certificates;
+use crate::layer7::mtls_works;
 use crate::two_clusters::{
     Credentials, both_clusters_answer_for_a_global_service, etcdctl_reads_the_records,
     traffic_leaves_a_dead_cluster_and_returns,
@@ -50,6 +51,7 @@ fn a_cluster_with_an_external_etcd_connects_fails_over_and_loses_members() {
     both_clusters_answer_for_a_global_service(&mesh);
     etcdctl_reads_the_records(&mesh);
     an_agent_writes_only_its_own_keys(&mesh);
+    mesh = mtls_works(mesh);
 
     // One of them is the leader, and each apiserver uses one.
     for (number, member) in etcd.iter_mut().enumerate() {

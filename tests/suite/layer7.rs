@@ -135,6 +135,13 @@ fn http(rules: &Value) -> Value {
     json!([{"ports": [{"port": PORT.to_string(), "endPort": PORT + 1}], "rules": {"http": rules}}])
 }
 
+/// Checks mTLS between connected clusters that another test has started, and returns them without the rule.
+pub(crate) fn mtls_works(mesh: Mesh) -> Mesh {
+    let mut scene = Scene { servers: Servers::default(), mesh };
+    mtls::only_the_proxies_see_the_bytes(&mut scene);
+    scene.mesh
+}
+
 /// For virtual machines.
 #[test]
 fn a_request_passes_both_proxies() {

@@ -140,6 +140,24 @@ fn no_request_fails_while_agent_and_proxy_are_replaced() {
     wait_until("the drops to be counted", || scene.mesh.dropped_packets("b", NO_PROXY).unwrap() > 0);
 }
 
+/// On one node, these connections have passed only the rules of the server.
+#[test]
+fn the_first_rule_of_a_client_ends_its_open_connections() {
+    let Some(scene) = Scene::start("l7first", Flags::default(), "") else { return };
+    scene.allow(&json!([{"path": "/public|/other"}]));
+    let server = scene.at("web-a1");
+    scene.wait_for("client-a1", server, "GET /admin", 403);
+    let [mut client, mut socket] = [(); 2].map(|()| scene.connect("client-a1", server));
+    assert_eq!(client.ask("GET /public").unwrap().status(), 200);
+    assert_eq!(socket.ask("GET /public|Connection: Upgrade|Upgrade: websocket").unwrap().status(), 101);
+    let rules = http(&json!([{"path": "/other"}]));
+    scene.mesh.a.apply("egress.yaml", &policy("client", "egress", &rules)).unwrap();
+    scene.wait_for("client-a1", server, "GET /public", 403);
+    // They end without another packet of the client.
+    assert_eq!(socket.read().unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+    assert_eq!(client.read().unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof);
+}
+
 #[test]
 fn audit_mode_and_open_ports_only_report() {
     let Some(scene) =

@@ -178,6 +178,7 @@ const PARTS: &[Part] = &[
             "layer7::trouble::bad_clients_hurt_no_others",
             "layer7::trouble::every_way_to_a_pod_passes_its_rules",
             "layer7::trouble::no_request_fails_while_agent_and_proxy_are_replaced",
+            "layer7::trouble::the_first_rule_of_a_client_ends_its_open_connections",
         ],
     )
     .with_root(),
