@@ -186,7 +186,21 @@ fn clients_outside_get_xdp_direct_replies_and_a_prefilter() {
     );
     edge.apply_service("service.cilium.io/forwarding-mode: snat");
     edge.expect_direct(&[("web-a1", false), ("web-a2", false), ("web-b1", false), ("web-b2", false)]);
+    other_clusters_call_it_through_the_network(&edge);
     a_prefilter_drops_clients_but_no_nodes(&edge);
+}
+
+/// The tunnels use IPv4, so that the IPv6 address of a node is behind one.
+fn other_clusters_call_it_through_the_network(edge: &Edge) {
+    edge.mesh.b.delete("edge.yaml").unwrap();
+    wait_until("cluster b to forget the service", || {
+        !edge.clusterctl(&["bpf", "services", "list", "b/b1"], 0).contains("shop/edge")
+    });
+    let clients = [edge.mesh.lab.host("b1").unwrap(), edge.mesh.b.pod("client-b1").unwrap().host().clone()];
+    for (client, target) in clients.iter().flat_map(|client| targets().map(|target| (client, target))) {
+        let stream = wait_until(&format!("a connection to {target}"), || connect(client, target).ok());
+        assert!(BufReader::new(stream).lines().next().unwrap().unwrap().starts_with("web-"));
+    }
 }
 
 fn a_prefilter_drops_clients_but_no_nodes(edge: &Edge) {

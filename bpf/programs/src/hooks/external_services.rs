@@ -27,10 +27,12 @@
 use core::hint::black_box;
 
 use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
-use landbridge_bpf_maps::{Address, Direction, NodeNumber, Reason, ServiceFlow, Step, TracePoint, identity};
+use landbridge_bpf_maps::{
+    Address, Direction, IpcacheEntry, NodeNumber, Reason, ServiceFlow, Step, TracePoint, identity,
+};
 use landbridge_bpf_verdict::{ConntrackStatus, Flow, Fragments, Scope, Translated, icmp_error::IcmpError};
 
-use crate::config::{is_direct, overlay_interface, to_underlay};
+use crate::config::{is_direct, is_of_this_node, overlay_interface, to_underlay};
 use crate::hooks::dsr;
 use crate::hooks::overlay::pass_to_node;
 use crate::packet::events::{trace, trace_arrival};
@@ -181,7 +183,24 @@ fn drop_with_error(ctx: &TcContext) -> Outcome {
     if !reply_with_error_from(ctx, &flow, ErrorSource::Called, error, reason, IN) {
         return Ok(DROP);
     }
-    send_towards(ctx, ipcache_entry(&flow.source).node, identity::REMOTE_NODE, || interface(ctx))
+    let client = entry_for_reply(&flow.source, &flow.destination);
+    send_towards(ctx, client.node, identity::REMOTE_NODE, || interface(ctx))
+}
+
+/// Returns the identity of a client, and the node whose tunnel a reply from the address `called` takes.
+///
+/// A node accepts only the addresses of this node from its tunnel. It has reached any other one, such as that of a load balancer,
+/// through the network, so the reply goes that way, too.
+#[inline(always)]
+fn entry_for_reply(client: &Address, called: &Address) -> IpcacheEntry {
+    let entry = ipcache_entry(client);
+    if entry.identity == identity::REMOTE_NODE
+        && !is_of_this_node(called)
+        && ipcache_entry(called).identity != identity::HOST
+    {
+        return IpcacheEntry { node: NodeNumber::NONE, ..entry };
+    }
+    entry
 }
 
 /// Sends a packet towards a node: through the tunnel with this identity, or through an uplink.
@@ -300,7 +319,7 @@ fn reply(ctx: &TcContext) -> Outcome {
         dsr::clamp_segment_size(ctx.skb.skb, &flow);
     }
     decrement_ttl(ctx, &flow)?;
-    let client = ipcache_entry(&flow.destination);
+    let client = entry_for_reply(&flow.destination, &flow.source);
     let action = send_towards(ctx, client.node, identity::REMOTE_NODE, || uplink_towards(ctx, &flow))?;
     count(Reason::FORWARDED, OUT, ctx.len());
     trace(ctx, &flow, trace_point_to(client.node), OUT, (peer, client.identity), status);
