@@ -20,6 +20,7 @@ use clap::Parser;
 use landbridge_bpf_loader::ProxyMaps;
 use landbridge_daemon::{LogArgs, chain, shutdown_signal, take_over_socket};
 use landbridge_kvstore_schema::Layer7Rules;
+use nix::errno::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, LinkNameSpaceType, move_into_link_name_space, set_capabilities,
@@ -36,7 +37,7 @@ use tracing::{info, warn};
 
 use crate::control::{Folder, Handover, Request, Sender, TIMEOUT, read_body};
 use crate::dns::{self, DnsEvents, DnsProxy};
-use crate::sockets::{Arrival, DatagramListener, Intercepted, listen_for_datagrams, port_of};
+use crate::sockets::{Arrival, DatagramListener, Intercepted, listen_for_datagrams, port_of, room_above};
 use crate::streams::{Balancer, DatagramRoutes, StreamEvents, Streams};
 
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -253,8 +254,9 @@ impl Proxy {
 
     /// Tells the programs that the proxy runs, and follows the rules.
     fn check(&mut self) -> anyhow::Result<()> {
-        let has_interface = nix::net::if_::if_nametoindex(crate::control::INTERFACE).is_ok();
-        ensure!(has_interface, "the agent has removed the interface of this proxy: start it again");
+        // The call also fails without a free file descriptor.
+        let is_removed = nix::net::if_::if_nametoindex(crate::control::INTERFACE) == Err(Errno::ENODEV);
+        ensure!(!is_removed, "the agent has removed the interface of this proxy: start it again");
         self.dns.maintain()?;
         self.streams.set_rules(&self.dns.rules());
         self.streams.follow_certificates(&self.folder);
@@ -291,7 +293,8 @@ impl Proxy {
     fn admit(&mut self, stream: TcpStream) {
         let Some((packet, arrival)) = Intercepted::of_connection(&stream) else { return };
         self.streams.set_rules(&self.dns.rules());
-        let Some(connection) = self.streams.admit(packet, self.dns.selectors(&packet)) else {
+        let room = room_above(&stream);
+        let Some(connection) = self.streams.admit(packet, self.dns.selectors(&packet), room) else {
             // A reset: the client must not take it for an empty answer.
             let _ = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
             return;

@@ -3,17 +3,20 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use landbridge_bpf_maps::{Direction, Proxy, identity};
 use landbridge_bpf_verdict::service_nat::hairpin_address;
 use nix::libc;
-use nix::sys::socket::sockopt::{IpBindAddressNoPort, Ipv4PacketInfo, Ipv6RecvPacketInfo, RcvBufForce};
+use nix::sys::socket::sockopt::{
+    IpBindAddressNoPort, Ipv4PacketInfo, Ipv4RecvTtl, Ipv6RecvHopLimit, Ipv6RecvPacketInfo, RcvBufForce,
+};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
 };
 use nix::{getsockopt_impl, setsockopt_impl, sockopt_impl};
+use rustix::process::{Resource, getrlimit};
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::Interest;
@@ -98,6 +101,14 @@ pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
 /// If it is no socket of the internet protocols.
 pub fn port_of(socket: &OwnedFd) -> io::Result<u16> {
     Ok(SockRef::from(socket).local_addr()?.as_socket().ok_or(io::ErrorKind::InvalidInput)?.port())
+}
+
+/// Returns how many more file descriptors the process may open, by its newest one.
+///
+/// Linux gives out the lowest free number. So the result is too high while there are gaps, but filling those takes no new room.
+pub(crate) fn room_above(newest: &impl AsRawFd) -> usize {
+    let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
+    limit.unwrap_or(usize::MAX).saturating_sub(newest.as_raw_fd().unsigned_abs() as usize)
 }
 
 /// Returns a socket with an address that need not be one of this machine. It does not block.
@@ -230,8 +241,45 @@ pub(crate) fn listen_as_gateway(address: SocketAddr, interface: &str) -> io::Res
     socket.set_reuse_address(true)?;
     // Queries that rules for DNS apply to have the same destination, but another interface.
     socket.bind_device(Some(interface.as_bytes()))?;
+    if address.is_ipv4() {
+        setsockopt(&socket, Ipv4RecvTtl, &true)?;
+    } else {
+        setsockopt(&socket, Ipv6RecvHopLimit, &true)?;
+    }
     socket.bind(&address.into())?;
     UdpSocket::from_std(socket.into())
+}
+
+/// Waits for a datagram at a socket of [`listen_as_gateway`]. Returns its length, sender and TTL. It is safe to cancel.
+pub(crate) async fn receive_as_gateway(
+    socket: &UdpSocket,
+    buffer: &mut [u8],
+) -> io::Result<(usize, SocketAddr, u32)> {
+    let mut control = [0; 64];
+    let receive = || {
+        let mut parts = [IoSliceMut::new(buffer)];
+        let message = recvmsg::<SockaddrStorage>(
+            socket.as_raw_fd(),
+            &mut parts,
+            Some(&mut control),
+            MsgFlags::empty(),
+        )?;
+        let ttl = message.cmsgs()?.find_map(|part| match part {
+            ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl) => {
+                Some(ttl.unsigned_abs())
+            }
+            _ => None,
+        });
+        let (client, ttl) =
+            message.address.as_ref().and_then(socket_address).zip(ttl).ok_or(io::ErrorKind::InvalidData)?;
+        Ok((message.bytes, client, ttl))
+    };
+    socket.async_io(Interest::READABLE, receive).await
+}
+
+fn socket_address(address: &SockaddrStorage) -> Option<SocketAddr> {
+    let v4 = address.as_sockaddr_in().map(|address| SocketAddr::from(*address));
+    v4.or_else(|| address.as_sockaddr_in6().map(|address| SocketAddr::from(*address)))
 }
 
 /// A UDP socket of [`listen_for_datagrams`].
@@ -271,10 +319,7 @@ impl DatagramListener {
                     _ => {}
                 }
             }
-            let client = message.address.and_then(|address| {
-                let v4 = address.as_sockaddr_in().map(|address| SocketAddr::from(*address));
-                v4.or_else(|| address.as_sockaddr_in6().map(|address| SocketAddr::from(*address)))
-            });
+            let client = message.address.as_ref().and_then(socket_address);
             let packet = client.zip(server).and_then(|(client, server)| {
                 Intercepted::new([client, (server, self.port).into()], false, mark)
             });

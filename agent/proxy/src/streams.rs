@@ -158,9 +158,14 @@ impl Streams {
         }
     }
 
-    /// Returns a new connection. `None` if its client or its server has too many.
-    pub(crate) fn admit(&mut self, packet: Intercepted, selectors: Vec<u32>) -> Option<Connection> {
-        let Some(share) = self.quotas.share(&packet) else {
+    /// Returns a new connection. `None` if its client or its server has too many, or more than the `room` for further descriptors.
+    pub(crate) fn admit(
+        &mut self,
+        packet: Intercepted,
+        selectors: Vec<u32>,
+        room: usize,
+    ) -> Option<Connection> {
+        let Some(share) = self.quotas.share(&packet, room) else {
             lock(&self.recorder).note(packet, false, || Details::Overloaded);
             return None;
         };

@@ -1,6 +1,8 @@
 //! Gateways from manifests, as their clients see them. `cargo xtask soak gateway` tests the details of the API.
 
 use std::collections::BTreeSet;
+use std::fs;
+use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::thread;
@@ -9,7 +11,7 @@ use std::time::Duration;
 use landbridge_demo::Outage;
 use landbridge_demo::layer7::{Client, policy_with, start_successor};
 use landbridge_lab::{Flags, wait_until};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use serde_json::{Value, json};
 
 use super::{PORT, Scene, http};
@@ -154,36 +156,83 @@ fn policies_see_the_identity_of_a_gateway() {
     assert_eq!(scene.status("client-a1", to, "GET /shop/public"), 0);
 }
 
-#[test]
-fn a_request_does_not_go_round_between_gateways() {
-    let Some(scene) = Scene::start("gwloop", Flags::default(), "") else { return };
-    scene.open_gateway(&[]);
-    let ([to, _], hatch) = (gateway(80), "172.30.1.238");
-    let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
+/// Opens the Gateways `door` and `hatch`. Each is the backend of the other: for `/loop`, TCP port 7000 and UDP port 7001.
+fn open_loop(scene: &Scene) {
+    let routes = [("HTTP", 80, "TCP"), ("TCP", 7000, "TCP"), ("UDP", 7001, "UDP")];
+    let listeners =
+        routes.map(|(kind, port, _)| json!({"name": kind.to_lowercase(), "port": port, "protocol": kind}));
+    let ports = routes.map(
+        |(kind, port, protocol)| json!({"name": kind.to_lowercase(), "port": port, "protocol": protocol}),
+    );
+    scene.open_gateway(&listeners[1..]);
+    let (door, hatch) = (gateway(0)[0].ip().to_string(), "172.30.1.238");
     let spec =
         json!({"gatewayClassName": "landbridge", "addresses": [{"value": hatch}], "listeners": listeners});
     let mut objects = vec![object("Gateway", "hatch", &spec)];
-    let door = to.ip().to_string();
     for (name, parent, path, next) in [
         ("self", "door", "/self", &*door),
         ("there", "door", "/loop", hatch),
         ("back", "hatch", "/loop", &door),
     ] {
-        let rule =
-            json!({"matches": [{"path": {"value": path}}], "backendRefs": [{"name": name, "port": 80}]});
         let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
             "metadata": {"name": name, "namespace": "shop", "labels": {"kubernetes.io/service-name": name}},
-            "ports": [{"port": 80}], "endpoints": [{"addresses": [next]}]});
-        objects.extend([
-            object("HTTPRoute", name, &json!({"parentRefs": [{"name": parent}], "rules": [rule]})),
-            object("Service", name, &json!({"ports": [{"port": 80}]})),
-            slice.to_string(),
-        ]);
+            "ports": ports, "endpoints": [{"addresses": [next]}]});
+        objects.extend([object("Service", name, &json!({"ports": ports})), slice.to_string()]);
+        for (kind, port, _) in routes.into_iter().filter(|(kind, ..)| path == "/loop" || *kind == "HTTP") {
+            let mut rule = json!({"backendRefs": [{"name": name, "port": port}]});
+            if kind == "HTTP" {
+                rule["matches"] = json!([{"path": {"value": path}}]);
+            }
+            let parents = json!([{"name": parent, "sectionName": kind.to_lowercase()}]);
+            objects.push(object(
+                &format!("{kind}Route"),
+                name,
+                &json!({"parentRefs": parents, "rules": [rule]}),
+            ));
+        }
     }
     scene.mesh.a.apply("loop.yaml", &objects.join("\n---\n")).unwrap();
+}
+
+#[test]
+fn a_loop_between_gateways_ends_and_spares_the_proxy() {
+    let Some(scene) = Scene::start("gwloop", Flags::default(), "") else { return };
+    open_loop(&scene);
+    let [to, _] = gateway(80);
     scene.wait_for("client-a1", to, "GET /self", 502);
     scene.wait_for("client-a1", to, "GET /loop", 508);
-    assert_eq!(scene.status("client-a1", to, "GET /shop"), 200);
+
+    let proxy = scene.host("a1").find_process("landbridge-proxy").unwrap();
+    let sessions = || fs::read_to_string(format!("/proc/{proxy}/net/udp")).unwrap().lines().count();
+    let client = scene.host("client-a1").inside(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+    client.send_to(b"round", gateway(7001)[0]).unwrap();
+    let rounds = wait_until("the datagram to stop", || {
+        let before = sessions();
+        assert_eq!(scene.status("client-a1", to, "GET /loop"), 508);
+        (before > 10 && sessions() == before).then_some(before)
+    });
+    assert!(rounds < 100, "{rounds}");
+
+    let limit = |files| {
+        let (pid, maximum) = (Pid::from_raw(proxy.cast_signed()), getrlimit(Resource::Nofile).maximum);
+        prlimit(pid, Resource::Nofile, Rlimit { current: Some(files), maximum }).unwrap();
+    };
+    let mut other = scene.connect("client-a1", to);
+    assert_eq!(other.ask("GET /shop").unwrap().status(), 200);
+    limit(600);
+    assert_eq!(
+        scene.connect("client-a1", gateway(7000)[0]).read().unwrap_err().kind(),
+        ErrorKind::ConnectionReset
+    );
+
+    // Without any descriptor, a new connection waits.
+    limit(0);
+    let mut waiting = scene.connect("client-a1", to);
+    waiting.0.get_ref().set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    assert_eq!(waiting.ask("GET /shop").unwrap_err().kind(), ErrorKind::WouldBlock);
+    limit(600);
+    scene.wait_for("client-a1", to, "GET /shop", 200);
+    assert_eq!(other.ask("GET /shop").unwrap().status(), 200);
 }
 
 #[test]
@@ -195,7 +244,7 @@ fn tls_tcp_and_udp_follow_their_routes() {
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": {"name": "tls", "namespace": "shop"}, "stringData": data});
         scene.mesh.a.apply("secret.yaml", &secret.to_string()).unwrap();
         let file = scene.mesh.lab.data().join("ca.crt");
-        std::fs::write(&file, pair.cert.pem()).unwrap();
+        fs::write(&file, pair.cert.pem()).unwrap();
         file
     };
     let routes = [("HTTPRoute", "https"), ("TCPRoute", "tcp"), ("UDPRoute", "udp")]

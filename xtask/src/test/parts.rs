@@ -168,7 +168,7 @@ const PARTS: &[Part] = &[
             "layer7::balancing::keep_alive_clients_leave_a_drained_and_a_dead_cluster",
             "layer7::balancing::policies_and_other_protocols_work_as_before",
             "layer7::gateway::a_gateway_outlives_agent_proxy_and_a_cluster",
-            "layer7::gateway::a_request_does_not_go_round_between_gateways",
+            "layer7::gateway::a_loop_between_gateways_ends_and_spares_the_proxy",
             "layer7::gateway::policies_see_the_identity_of_a_gateway",
             "layer7::gateway::tls_tcp_and_udp_follow_their_routes",
             "layer7::peers::curl_and_grpc_work_across_clusters",

@@ -1,6 +1,10 @@
 //! Limits for each client, so that it cannot take the memory of others.
 //!
 //! A pod with ingress rules has a quota of its own, too, because clients outside can have many addresses.
+//!
+//! The quotas together can exceed the file descriptors of the process. So none gets more connections than there are free
+//! descriptors, which always leaves some for a newcomer. Switches share their buffers so (Choudhury and Hahne, "Dynamic Queue Length
+//! Thresholds").
 
 use std::collections::HashMap;
 use std::io;
@@ -62,8 +66,8 @@ pub(super) struct Share {
 pub(super) struct Permit([Option<OwnedSemaphorePermit>; 2]);
 
 impl Quotas {
-    /// Returns the share of a new connection. `None` if there are too many.
-    pub(super) fn share(&mut self, packet: &Intercepted) -> Option<Share> {
+    /// Returns the share of a new connection. `None` if there are too many. `room` is the number of free descriptors.
+    pub(super) fn share(&mut self, packet: &Intercepted, room: usize) -> Option<Share> {
         let mut quota = |owner, factor: usize| {
             let new = || Arc::new(Quota(LIMITS.map(|limit| Arc::new(Semaphore::new(limit * factor)))));
             Some(Arc::clone(self.owners.entry(owner).or_insert_with(new)))
@@ -74,8 +78,10 @@ impl Quotas {
         } else {
             [quota(Owner::Sender(client), 1), None]
         };
+        // The table holds a reference, and so does each connection.
+        let has_room = quotas.iter().flatten().all(|quota| Arc::strong_count(quota) <= room);
         let unused = Share { quotas, _connection: Permit::default() };
-        let permit = unused.try_take(Resource::Connections);
+        let permit = unused.try_take(Resource::Connections).filter(|_| has_room);
         if permit.is_none() && self.last_warning.is_none_or(|last| last.elapsed() > WARNING_INTERVAL) {
             warn!(%client, %server, "too many connections of a client or to a pod, closing new ones");
             self.last_warning = Some(Instant::now());
@@ -122,7 +128,7 @@ mod tests {
         let mut quotas = Quotas::default();
         let mut connect = |client: u8, server: u8| {
             let [client, server] = [client, server].map(|last| ([10, 0, 0, last], 80).into());
-            quotas.share(&Intercepted { client, server, is_tcp: true, is_ingress: true, peer: 2 })
+            quotas.share(&Intercepted { client, server, is_tcp: true, is_ingress: true, peer: 2 }, usize::MAX)
         };
         let mut open: Vec<_> = std::iter::from_fn(|| connect(1, 100)).collect();
         assert_eq!(open.len(), 4096);
@@ -135,5 +141,20 @@ mod tests {
         drop(open);
         quotas.forget_idle();
         assert!(quotas.owners.is_empty());
+    }
+
+    #[test]
+    fn greedy_clients_leave_descriptors_for_a_newcomer() {
+        let (mut quotas, mut open) = (Quotas::default(), Vec::new());
+        let mut connect = |pod: u8| {
+            let [client, server] = [pod, 100].map(|last| ([10, 0, 0, last], 80).into());
+            let packet = Intercepted { client, server, is_tcp: true, is_ingress: false, peer: 2 };
+            // A connection has two sockets.
+            let room = 3000_usize.saturating_sub(2 * open.len());
+            quotas.share(&packet, room).map(|share| open.push(share)).is_some()
+        };
+        let taken = [1, 2, 3].map(|pod| (0..).take_while(|_| connect(pod)).count());
+        assert_eq!(taken, [1000, 333, 111]);
+        assert!(connect(4) && !connect(1));
     }
 }

@@ -1,4 +1,7 @@
 //! The listeners of Gateways for UDP. Each address and port of a client has a session, with a socket to one backend.
+//!
+//! A datagram goes on with a lower TTL, as through a router. Otherwise one of them would circle forever between Gateways that are each
+//! other's backends.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,7 +11,7 @@ use std::time::Duration;
 
 use landbridge_agent_mesh::BalancedBackend;
 use landbridge_kvstore_schema::ListenerProtocol;
-use socket2::Type;
+use socket2::{SockRef, Type};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::task::{AbortHandle, JoinSet};
@@ -18,7 +21,7 @@ use tracing::{debug, warn};
 
 use super::{Way, draw};
 use crate::control::gateway_interface;
-use crate::sockets::{bind, listen_as_gateway};
+use crate::sockets::{bind, listen_as_gateway, receive_as_gateway, room_above};
 use crate::streams::balancer::{Caller, Directory, LocalGateway};
 use crate::streams::{Streams, lock};
 
@@ -46,6 +49,8 @@ struct Session {
     socket: Arc<UdpSocket>,
     caller: Arc<Caller>,
     backend: BalancedBackend,
+    /// That of the socket. 0 before the first datagram.
+    ttl: u32,
     last_use: Arc<Mutex<Instant>>,
     replies: AbortHandle,
 }
@@ -90,8 +95,8 @@ impl Relay {
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         loop {
             tokio::select! {
-                Ok((len, client)) = listener.recv_from(&mut buffer) => {
-                    if let Err(error) = self.forward(&listener, client, &buffer[..len]) {
+                Ok((len, client, ttl)) = receive_as_gateway(&listener, &mut buffer) => {
+                    if let Err(error) = self.forward(&listener, client, &buffer[..len], ttl.saturating_sub(1)) {
                         debug!(%error, %client, listener = %self.address, "datagram dropped");
                     }
                 }
@@ -119,15 +124,32 @@ impl Relay {
         }
     }
 
-    fn forward(&mut self, listener: &Arc<UdpSocket>, client: SocketAddr, datagram: &[u8]) -> io::Result<()> {
+    fn forward(
+        &mut self,
+        listener: &Arc<UdpSocket>,
+        client: SocketAddr,
+        datagram: &[u8],
+        ttl: u32,
+    ) -> io::Result<()> {
+        if ttl == 0 {
+            return Err(io::Error::other("its TTL is used up"));
+        }
         let known = self
             .sessions
             .remove(&client)
             .filter(|session| !session.caller.is_removed() && session.caller.uses(&session.backend));
-        let session = known.map_or_else(|| self.open(listener, client), Ok)?;
+        let mut session = known.map_or_else(|| self.open(listener, client), Ok)?;
         *lock(&session.last_use) = Instant::now();
+        let socket = SockRef::from(&*session.socket);
+        if std::mem::replace(&mut session.ttl, ttl) != ttl {
+            if session.backend.address.is_ipv4() {
+                socket.set_ttl_v4(ttl)
+            } else {
+                socket.set_unicast_hops_v6(ttl)
+            }?;
+        }
         // It does not wait until tokio has seen that a new socket is writable.
-        socket2::SockRef::from(&*session.socket).send(datagram)?;
+        socket.send(datagram)?;
         self.sessions.insert(client, session);
         Ok(())
     }
@@ -141,13 +163,14 @@ impl Relay {
             Some((way.caller.select_once()?, way))
         };
         let (backend, Way { source, caller, .. }) = select().ok_or(io::ErrorKind::ConnectionRefused)?;
-        if self.sessions.len() >= MAX_SESSIONS
+        let socket = bind((source, 0).into(), Type::DGRAM)?;
+        // As with the quotas of connections, it leaves descriptors for others.
+        if self.sessions.len() >= MAX_SESSIONS.min(room_above(&socket))
             && let Some((&oldest, _)) =
                 self.sessions.iter().min_by_key(|(_, session)| *lock(&session.last_use))
         {
             self.sessions.remove(&oldest);
         }
-        let socket = bind((source, 0).into(), Type::DGRAM)?;
         socket.connect(&backend.address.into())?;
         let (socket, last_use) =
             (Arc::new(UdpSocket::from_std(socket.into())?), Arc::new(Mutex::new(Instant::now())));
@@ -156,7 +179,7 @@ impl Relay {
             client,
             Arc::clone(&last_use),
         ));
-        Ok(Session { socket, caller, backend, last_use, replies })
+        Ok(Session { socket, caller, backend, ttl: 0, last_use, replies })
     }
 }
 
