@@ -138,7 +138,7 @@ impl Answer {
             match response {
                 Ok(response) => {
                     let response = response.into_inner();
-                    way.steps.extend(NodeStep::all(&way.node, response.steps));
+                    way.add_arrival(response.steps);
                     way.add_drops(&way.node.clone(), response.drops);
                     if response.blocked_connections > 0 {
                         self.notes.push(format!(
@@ -229,6 +229,16 @@ impl WayAnswer {
         answer
     }
 
+    /// Adds the steps of the receiver's node. Each node only knows whether its own side has mTLS.
+    fn add_arrival(&mut self, steps: Vec<Step>) {
+        self.steps.extend(NodeStep::all(&self.node, steps));
+        let sides = self.steps.iter().filter(|step| step.step.name == "mtls").count();
+        if sides == 1 && !self.steps.iter().any(NodeStep::is_obstacle) {
+            let advice = "call the pod or its service, not a port of another node; after a change of the rule, wait for both nodes";
+            self.steps.push(NodeStep::failed(&self.node, "mtls", "only one of both nodes uses mTLS", advice));
+        }
+    }
+
     fn add_drops(&mut self, node: &str, drops: Option<RecentDrops>) {
         self.drops.extend(drops.map(|drops| NodeDrops { node: node.to_owned(), drops }));
     }
@@ -240,5 +250,25 @@ impl WayAnswer {
         if !unknown.contains(&reason) {
             unknown.push(reason);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mtls_on_one_side_is_an_obstacle() {
+        let steps = |names: &[&str]| {
+            names.iter().map(|name| Step { name: (*name).to_owned(), ..Step::default() }).collect()
+        };
+        let is_blocked = |sender: &[&str], receiver: &[&str]| {
+            let mut way = WayAnswer::new(Way { steps: steps(sender), ..Way::default() }, "a/a1");
+            way.add_arrival(steps(receiver));
+            way.steps.iter().any(NodeStep::is_obstacle)
+        };
+        let (plain, secure) = (&["route"][..], &["route", "mtls"][..]);
+        assert!(!is_blocked(plain, plain) && !is_blocked(secure, secure));
+        assert!(is_blocked(plain, secure) && is_blocked(secure, plain));
     }
 }
