@@ -17,6 +17,10 @@ items:
   kind: Service
   metadata: {name: cart, namespace: shop, annotations: {service.cilium.io/global: 'true'}}
   spec: {selector: {app: cart}, ports: [{port: 80}]}
+- apiVersion: gateway.networking.k8s.io/v1
+  kind: Gateway
+  metadata: {name: door, namespace: edge}
+  spec: {gatewayClassName: landbridge, listeners: [{name: http, port: 80, protocol: HTTP}]}
 ";
 
 /// Workloads of cluster b in namespace `shop`.
@@ -101,6 +105,18 @@ fn a_policy_without_pods_is_reported_with_the_reason() {
         "such pods are not in namespace shop of cluster a, but in namespace ops",
     );
     only(&policy(&selecting("proxy")), "M0603", "host network");
+}
+
+#[test]
+fn a_gateway_counts_as_a_pod() {
+    let of = |name: &str| {
+        let peer =
+            format!("{{gateway.networking.k8s.io/gateway-name: {name}, io.kubernetes.pod.namespace: edge}}");
+        let rules = format!("[{{fromEndpoints: [{{matchLabels: {peer}}}]}}]");
+        cilium("p", &format!("{{endpointSelector: {}, ingress: {rules}}}", selecting("db")))
+    };
+    assert_eq!(findings(&of("door"), ""), [""; 0]);
+    only(&of("window"), "M0604", "selects no pod");
 }
 
 #[test]

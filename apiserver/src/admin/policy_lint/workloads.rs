@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, ClusterName, LabelExpression, LabelOperator, Labels, NamespacedName, Selector,
+    CLUSTER_LABEL, ClusterName, LabelExpression, LabelOperator, Labels, NamespacedName, ObjectName, Selector,
 };
 
 use crate::identities::{LabelFilter, identity_labels};
+use crate::objects::gateway::Plan;
 use crate::objects::label_keys::NAMESPACE_LABEL;
 use crate::objects::{Objects, Pod, Service, in_namespace};
 
@@ -38,11 +39,16 @@ impl Workloads {
         Self { are_unknown: true, ..Self::default() }
     }
 
-    /// Adds the pods of the policies' own cluster.
+    /// Adds the pods and Gateways of the policies' own cluster.
     pub fn add_own(&mut self, objects: &Objects, cluster: &ClusterName, filter: &LabelFilter) {
         self.nodes.extend(objects.nodes.values().map(|node| node.labels.clone()));
         let mut labels_of_namespaces = BTreeMap::new();
-        for pod in objects.pods.values().filter(|pod| !pod.readiness.ended) {
+        // A Gateway has the same labels on each node.
+        let (plan, node) = (Plan::new(objects, true), ObjectName::new("any").ok());
+        let gateways = plan.gateways.values().filter_map(|gateway| gateway.pod(node.as_ref()?, &[], true));
+        let gateways: Vec<_> = gateways.collect();
+        for pod in objects.pods.values().map(|pod| &**pod).filter(|pod| !pod.readiness.ended).chain(&gateways)
+        {
             let namespace = &pod.name.namespace;
             let of_namespace = labels_of_namespaces
                 .entry(namespace.clone())
