@@ -147,7 +147,7 @@ impl File {
                 Manifest::Unreadable(error) => return Err(error),
                 Manifest::Ignored => {}
                 Manifest::Valid(id, object, warnings) => {
-                    let hint = if object.is_some() { "the object is used without it" } else { NOT_USED };
+                    let hint = if object.is_some() { "the rest of the object is used" } else { NOT_USED };
                     let warnings =
                         warnings.into_iter().map(|error| problem(path, Some(&id), error, hint.to_owned()));
                     file.problems.extend(warnings);

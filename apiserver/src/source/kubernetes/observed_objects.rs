@@ -154,7 +154,7 @@ impl ObservedObjects {
         let mut problems: Vec<_> = warnings
             .iter()
             .take(MAX_WARNINGS)
-            .map(|warning| problem(warning.to_string(), "the object is used without it"))
+            .map(|warning| problem(warning.to_string(), "the rest of the object is used"))
             .collect();
         if more > 0 {
             problems.push(problem(format!("{more} more warnings"), "correct the others first"));

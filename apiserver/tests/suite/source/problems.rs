@@ -190,7 +190,7 @@ fn an_invalid_annotation_is_reported_and_the_service_is_used() {
     assert_eq!(
         found,
         ["all.yaml:7:33: Service default/web: metadata.annotations[\"service.cilium.io/affinity\"]: \
-             invalid affinity \"nearest\", use local, remote or none (the object is used without it)"]
+             invalid affinity \"nearest\", use local, remote or none (the rest of the object is used)"]
     );
 }
 
