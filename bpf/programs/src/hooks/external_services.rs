@@ -187,7 +187,7 @@ fn drop_with_error(ctx: &TcContext) -> Outcome {
     send_towards(ctx, client.node, identity::REMOTE_NODE, || interface(ctx))
 }
 
-/// Returns the identity of a client, and the node whose tunnel a reply from the address `called` takes.
+/// Returns the ipcache entry that routes a reply to a client. `called` is the source address of the reply.
 ///
 /// A node accepts only the addresses of this node from its tunnel. It has reached any other one, such as that of a load balancer,
 /// through the network, so the reply goes that way, too.
