@@ -141,9 +141,21 @@ impl Model {
     ) -> Result<(), Dropped> {
         self.step(Step::ExternalError);
         if self.drop_with_error_from(out, flow, flow.destination, error, (reason, IN)) {
-            self.send_towards(out, self.ipcache_entry(&flow.source).node)?;
+            self.send_towards(out, self.node_for_reply(&flow.source, &flow.destination))?;
         }
         Ok(())
+    }
+
+    /// Returns the node behind which a client is. A node that called a load balancer gets its reply through the network.
+    fn node_for_reply(&self, client: &Address, called: &Address) -> NodeNumber {
+        let client = self.ipcache_entry(client);
+        let has_called_node =
+            self.is_of_node(called) || self.ipcache_entry(called).identity == identity::HOST;
+        if client.identity == identity::REMOTE_NODE && !has_called_node {
+            NodeNumber::NONE
+        } else {
+            client.node
+        }
     }
 
     /// Sends a packet towards a node, through the tunnel if there is one.
@@ -240,7 +252,7 @@ impl Model {
             return Err((Reason::SERVICE_FLOW_EXPIRED, OUT));
         }
         deliver(&Endpoint::default(), &mut out.frame, &flow);
-        self.send_towards(out, self.ipcache_entry(&flow.destination).node)?;
+        self.send_towards(out, self.node_for_reply(&flow.destination, &flow.source))?;
         self.count(out, Reason::FORWARDED, OUT);
         Ok(())
     }
