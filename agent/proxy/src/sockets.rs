@@ -250,12 +250,18 @@ pub(crate) fn listen_as_gateway(address: SocketAddr, interface: &str) -> io::Res
     UdpSocket::from_std(socket.into())
 }
 
-/// Waits for a datagram at a socket of [`listen_as_gateway`]. Returns its length, sender and TTL. It is safe to cancel.
-pub(crate) async fn receive_as_gateway(
-    socket: &UdpSocket,
-    buffer: &mut [u8],
-) -> io::Result<(usize, SocketAddr, u32)> {
-    let mut control = [0; 64];
+/// What the kernel says about a datagram. A field without its socket option is `None` or 0.
+pub(crate) struct Received {
+    pub(crate) len: usize,
+    pub(crate) client: SocketAddr,
+    pub(crate) ttl: u32,
+    server: Option<IpAddr>,
+    mark: u32,
+}
+
+/// Waits for a datagram. It is safe to cancel.
+pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Received> {
+    let mut control = [0; 128];
     let receive = || {
         let mut parts = [IoSliceMut::new(buffer)];
         let message = recvmsg::<SockaddrStorage>(
@@ -264,15 +270,27 @@ pub(crate) async fn receive_as_gateway(
             Some(&mut control),
             MsgFlags::empty(),
         )?;
-        let ttl = message.cmsgs()?.find_map(|part| match part {
-            ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl) => {
-                Some(ttl.unsigned_abs())
+        let client = message.address.as_ref().and_then(socket_address).ok_or(io::ErrorKind::InvalidData)?;
+        let mut received = Received { len: message.bytes, client, ttl: 0, server: None, mark: 0 };
+        for part in message.cmsgs()? {
+            match part {
+                ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl) => {
+                    received.ttl = ttl.unsigned_abs();
+                }
+                ControlMessageOwned::Ipv4PacketInfo(info) => {
+                    received.server = Some(IpAddr::from(info.ipi_addr.s_addr.to_ne_bytes()));
+                }
+                ControlMessageOwned::Ipv6PacketInfo(info) => {
+                    received.server = Some(info.ipi6_addr.s6_addr.into());
+                }
+                ControlMessageOwned::Unknown(other) if other.cmsg_header.cmsg_type == libc::SO_MARK => {
+                    received.mark =
+                        other.data_bytes.first_chunk().map_or(0, |mark| u32::from_ne_bytes(*mark));
+                }
+                _ => {}
             }
-            _ => None,
-        });
-        let (client, ttl) =
-            message.address.as_ref().and_then(socket_address).zip(ttl).ok_or(io::ErrorKind::InvalidData)?;
-        Ok((message.bytes, client, ttl))
+        }
+        Ok(received)
     };
     socket.async_io(Interest::READABLE, receive).await
 }
@@ -297,35 +315,10 @@ impl DatagramListener {
 
     /// Waits for a datagram, and returns its length. It is safe to cancel.
     pub(crate) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Intercepted)> {
-        let mut control = [0; 128];
-        let receive = || {
-            let mut parts = [IoSliceMut::new(buffer)];
-            let message = recvmsg::<SockaddrStorage>(
-                self.socket.as_raw_fd(),
-                &mut parts,
-                Some(&mut control),
-                MsgFlags::empty(),
-            )?;
-            let (mut server, mut mark) = (None, 0);
-            for part in message.cmsgs()? {
-                match part {
-                    ControlMessageOwned::Ipv4PacketInfo(info) => {
-                        server = Some(IpAddr::from(info.ipi_addr.s_addr.to_ne_bytes()));
-                    }
-                    ControlMessageOwned::Ipv6PacketInfo(info) => server = Some(info.ipi6_addr.s6_addr.into()),
-                    ControlMessageOwned::Unknown(other) if other.cmsg_header.cmsg_type == libc::SO_MARK => {
-                        mark = other.data_bytes.first_chunk().map_or(0, |mark| u32::from_ne_bytes(*mark));
-                    }
-                    _ => {}
-                }
-            }
-            let client = message.address.as_ref().and_then(socket_address);
-            let packet = client.zip(server).and_then(|(client, server)| {
-                Intercepted::new([client, (server, self.port).into()], false, mark)
-            });
-            Ok((message.bytes, packet.ok_or(io::ErrorKind::InvalidData)?))
-        };
-        self.socket.async_io(Interest::READABLE, receive).await
+        let Received { len, client, server, mark, .. } = receive(&self.socket, buffer).await?;
+        let packet =
+            server.and_then(|server| Intercepted::new([client, (server, self.port).into()], false, mark));
+        Ok((len, packet.ok_or(io::ErrorKind::InvalidData)?))
     }
 
     /// Sends a datagram to a client, as its server.

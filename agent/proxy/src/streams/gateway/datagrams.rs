@@ -21,7 +21,7 @@ use tracing::{debug, warn};
 
 use super::{Way, draw};
 use crate::control::gateway_interface;
-use crate::sockets::{bind, listen_as_gateway, receive_as_gateway, room_above};
+use crate::sockets::{Received, bind, listen_as_gateway, receive, room_above};
 use crate::streams::balancer::{Caller, Directory, LocalGateway};
 use crate::streams::{Streams, lock};
 
@@ -95,7 +95,7 @@ impl Relay {
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         loop {
             tokio::select! {
-                Ok((len, client, ttl)) = receive_as_gateway(&listener, &mut buffer) => {
+                Ok(Received { len, client, ttl, .. }) = receive(&listener, &mut buffer) => {
                     if let Err(error) = self.forward(&listener, client, &buffer[..len], ttl.saturating_sub(1)) {
                         debug!(%error, %client, listener = %self.address, "datagram dropped");
                     }
