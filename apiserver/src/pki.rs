@@ -39,6 +39,7 @@ use tokio::sync::watch;
 
 pub(crate) use authority::blocks;
 pub use authority::{Authority, AuthorityFiles};
+pub(crate) use certificate::unix_seconds;
 pub use certificate::{Certificate, CertificateError};
 pub use foreign_ca::sign_with_foreign_ca;
 pub use issue::{ADMIN_VALIDITY, AGENT_VALIDITY, PEER_VALIDITY, replica_user};

@@ -24,7 +24,7 @@ pub mod types;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::{LandbridgeRecord, NamespacedName, RoutingKey};
+use landbridge_kvstore_schema::{LandbridgeRecord, NamespacedName, RoutingKey, Validity};
 use serde_json::json;
 
 pub use self::certificates::CertificateSource;
@@ -107,6 +107,8 @@ pub struct Plan {
     pub statuses: Vec<Status>,
     /// What is wrong in `statuses`, one sentence each.
     pub problems: Vec<String>,
+    /// Those of the Secrets in use.
+    validities: BTreeMap<NamespacedName, Validity>,
 }
 
 impl Plan {
@@ -143,7 +145,8 @@ impl Plan {
             let planned = gateway.finish(&mut plan);
             plan.gateways.insert(name, planned);
         }
-        for (name, certificates) in references.into_used() {
+        plan.validities = references.validities;
+        for (name, certificates) in references.used {
             plan.add_record(&RoutingKey::Certificates(name), certificates);
         }
         // No other controller reads manifests.
@@ -159,6 +162,16 @@ impl Plan {
         });
         plan.problems = ignored.chain(plan.statuses.iter().flat_map(Status::problems)).collect();
         plan
+    }
+
+    /// Returns a sentence for each certificate in use that is not valid at `now`, in seconds since 1970, or that expires soon.
+    ///
+    /// Gateways still present these certificates, so that a wrong clock cannot close their listeners.
+    pub fn validity_warnings(&self, now: i64) -> impl Iterator<Item = String> {
+        self.validities.iter().filter_map(move |(name, validity)| {
+            let warning = certificates::validity_warning(*validity, now)?;
+            Some(format!("a Gateway uses Secret {name}, whose certificate {warning}"))
+        })
     }
 
     /// Whether the plan for these objects would be the same. Cheap.

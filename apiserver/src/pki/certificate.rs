@@ -85,7 +85,7 @@ impl Certificate {
 
     /// Whether two thirds of the validity are over, or it has not begun: then a clock was wrong.
     pub fn is_due_for_renewal(&self, now: SystemTime) -> bool {
-        self.validity().is_due_for_renewal(seconds(now))
+        self.validity().is_due_for_renewal(unix_seconds(now))
     }
 
     /// Whether the certificate is for `key`.
@@ -140,7 +140,7 @@ impl Certificate {
         if !self.is_signed_by(ca) {
             return Err(CertificateError::OtherCa { fingerprint: ca.fingerprint() });
         }
-        let (Validity { from, until }, now) = (self.validity(), seconds(now));
+        let (Validity { from, until }, now) = (self.validity(), unix_seconds(now));
         if now < from {
             return Err(CertificateError::NotYetValid { seconds: from - now });
         }
@@ -195,7 +195,7 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-fn seconds(time: SystemTime) -> i64 {
+pub(crate) fn unix_seconds(time: SystemTime) -> i64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }

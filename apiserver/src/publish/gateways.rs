@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{NamespacedName, NodeGateways, RequestBalancing};
 use serde_json::Value;
@@ -11,6 +12,7 @@ use super::ClusterFacts;
 use crate::objects::addresses::Ipam;
 use crate::objects::gateway::{DEFAULT_CLASS, Plan, SERVICE_LABEL, Status};
 use crate::objects::{Node, Objects, Pod, Service};
+use crate::pki::unix_seconds;
 
 /// Tenants can cause any number of them.
 const MAX_PROBLEMS: usize = 20;
@@ -112,8 +114,10 @@ impl Gateways {
 
 impl GatewayObjects {
     /// Returns what is wrong, one sentence each.
-    pub(super) fn problems(&self) -> Vec<String> {
-        let of_gateways: Vec<_> = self.statuses.iter().flat_map(Status::problems).collect();
+    pub(super) fn problems(&self, now: SystemTime) -> Vec<String> {
+        let of_certificates = self.plan.validity_warnings(unix_seconds(now));
+        let of_gateways: Vec<_> =
+            self.statuses.iter().flat_map(Status::problems).chain(of_certificates).collect();
         let more = (of_gateways.len() + self.plan.problems.len()).saturating_sub(MAX_PROBLEMS);
         let first = of_gateways.iter().chain(&self.plan.problems).take(MAX_PROBLEMS).cloned();
         first.chain((more > 0).then(|| format!("Gateways and routes have {more} more problems"))).collect()

@@ -353,7 +353,7 @@ impl<'a> Session<'a> {
         if !orphans.is_empty() {
             self.client.apply(orphans).await?;
         }
-        problems.extend(gateways.problems());
+        problems.extend(gateways.problems(now));
         self.publication.set_gateways(&gateways.plan);
         self.allocations = allocations.clone();
         self.publication.set_objects(objects, allocations);

@@ -238,19 +238,23 @@ fn a_loop_between_gateways_ends_and_spares_the_proxy() {
 #[test]
 fn tls_tcp_and_udp_follow_their_routes() {
     let Some(scene) = Scene::start("gwtls", Flags::default(), "") else { return };
-    let apply_secret = |key: Option<&str>| {
-        let pair = rcgen::generate_simple_self_signed(["shop.example".to_owned()]).unwrap();
-        let data = json!({"tls.crt": pair.cert.pem(), "tls.key": key.map_or(pair.signing_key.serialize_pem(), str::to_owned)});
+    let apply_secret = |key: Option<&str>, last_year| {
+        let mut params = rcgen::CertificateParams::new(["shop.example".to_owned()]).unwrap();
+        params.not_after = rcgen::date_time_ymd(last_year, 12, 31);
+        let own_key = rcgen::KeyPair::generate().unwrap();
+        let certificate = params.self_signed(&own_key).unwrap().pem();
+        let data =
+            json!({"tls.crt": certificate, "tls.key": key.map_or(own_key.serialize_pem(), str::to_owned)});
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": {"name": "tls", "namespace": "shop"}, "stringData": data});
         scene.mesh.a.apply("secret.yaml", &secret.to_string()).unwrap();
         let file = scene.mesh.lab.data().join("ca.crt");
-        fs::write(&file, pair.cert.pem()).unwrap();
+        fs::write(&file, certificate).unwrap();
         file
     };
     let routes = [("HTTPRoute", "https"), ("TCPRoute", "tcp"), ("UDPRoute", "udp")]
         .map(|(kind, name)| route(kind, name, json!({})));
     scene.mesh.a.apply("routes.yaml", &routes.join("\n---\n")).unwrap();
-    apply_secret(Some("not-a-key-1234"));
+    apply_secret(Some("not-a-key-1234"), 2999);
     scene.open_gateway(&[
         json!({"name": "https", "port": 443, "protocol": "HTTPS", "hostname": "shop.example", "tls": {"certificateRefs": [{"name": "tls"}]}}),
         json!({"name": "tcp", "port": 53, "protocol": "TCP"}),
@@ -261,9 +265,11 @@ fn tls_tcp_and_udp_follow_their_routes() {
         "Gateway shop/door, listener https: Secret shop/tls has no unencrypted private key",
     );
     assert!(!status.contains("1234"), "{status}");
+    apply_secret(None, 1999);
+    scene.expect("status a", "a Gateway uses Secret shop/tls, whose certificate has expired");
     // The second one replaces the first.
     for version in ["--http1.1", "--http2"] {
-        let (ca, resolve) = (apply_secret(None), format!("shop.example:443:{}", gateway(0)[0].ip()));
+        let (ca, resolve) = (apply_secret(None, 2999), format!("shop.example:443:{}", gateway(0)[0].ip()));
         wait_until("a response with TLS", || {
             let mut curl = scene.host(OUTSIDE).command("curl").unwrap();
             curl.args([

@@ -3,18 +3,23 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use landbridge_kvstore_schema::{Certificates, NamespacedName};
+use landbridge_kvstore_schema::{Certificates, NamespacedName, Validity};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use rustls::{Error, InconsistentKeys, RootCertStore};
 use serde_json::Value;
+use x509_parser::parse_x509_certificate;
 
 use crate::objects::fields::{FieldError, FieldPath, Warnings, namespaced_name};
 use crate::objects::policy::parse;
 
 /// Room for all public CAs.
 const MAX_BYTES: usize = 512 << 10;
+/// The warning comes so long before the end. A certificate with a short life gets it only when its renewal is overdue.
+const WARNING_SECONDS: i64 = 7 * 24 * 3600;
+/// The clock of an issuer may be ahead by so much.
+const CLOCK_SKEW_SECONDS: i64 = 300;
 
 /// A Secret or a ConfigMap.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,20 +27,42 @@ pub struct CertificateSource {
     pub name: NamespacedName,
     /// The error ends a sentence about the object. It matters only if something refers to it.
     pub(super) content: Result<Certificates, &'static str>,
+    /// That of the first certificate of a Secret.
+    pub(super) validity: Option<Validity>,
 }
 
 impl CertificateSource {
     /// # Errors
     /// [`FieldError`] if its name is invalid.
     pub fn from_secret(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
-        Ok(Self { name: name(object)?, content: key_pair(object) })
+        let content = key_pair(object);
+        Ok(Self { name: name(object)?, validity: content.as_ref().ok().and_then(validity), content })
     }
 
     /// # Errors
     /// Likewise.
     pub fn from_config_map(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
-        Ok(Self { name: name(object)?, content: authorities(object) })
+        Ok(Self { name: name(object)?, content: authorities(object), validity: None })
     }
+}
+
+/// Returns the end of a sentence about a certificate that clients reject, or soon will. `now` is in seconds since 1970.
+pub(super) fn validity_warning(validity: Validity, now: i64) -> Option<&'static str> {
+    if now > validity.until {
+        Some("has expired, so clients reject it; renew it")
+    } else if now + CLOCK_SKEW_SECONDS < validity.from {
+        Some("is not valid yet, so clients reject it; check the clocks of its issuer and of the apiserver")
+    } else {
+        (validity.until - now < WARNING_SECONDS && validity.is_overdue(now))
+            .then_some("expires within a week; renew it")
+    }
+}
+
+fn validity(pair: &Certificates) -> Option<Validity> {
+    let first = CertificateDer::from_pem_slice(pair.chain.as_bytes()).ok()?;
+    let (_, parsed) = parse_x509_certificate(&first).ok()?;
+    let validity = parsed.validity();
+    Some(Validity { from: validity.not_before.timestamp(), until: validity.not_after.timestamp() })
 }
 
 fn name(object: &Value) -> Result<NamespacedName, FieldError> {

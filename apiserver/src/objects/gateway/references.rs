@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_kvstore_schema::{Certificates, NamespacedName, ObjectName};
+use landbridge_kvstore_schema::{Certificates, NamespacedName, ObjectName, Validity};
 
 use super::GROUP;
 use super::status::Fault;
@@ -16,7 +16,9 @@ pub(super) type Referrer<'a> = (Kind, &'a ObjectName);
 pub(super) struct References<'a> {
     pub(super) objects: &'a Objects,
     /// By the name of their record. Agents get no others.
-    used: BTreeMap<String, &'a Certificates>,
+    pub(super) used: BTreeMap<String, &'a Certificates>,
+    /// Those of the used Secrets.
+    pub(super) validities: BTreeMap<NamespacedName, Validity>,
 }
 
 impl Reference {
@@ -33,11 +35,7 @@ impl Reference {
 
 impl<'a> References<'a> {
     pub(super) const fn new(objects: &'a Objects) -> Self {
-        Self { objects, used: BTreeMap::new() }
-    }
-
-    pub(super) fn into_used(self) -> BTreeMap<String, &'a Certificates> {
-        self.used
+        Self { objects, used: BTreeMap::new(), validities: BTreeMap::new() }
     }
 
     /// # Errors
@@ -93,10 +91,12 @@ impl<'a> References<'a> {
             .target(from.1)
             .ok_or_else(|| Fault::new(reasons[1], format!("{kind} {:?} {missing}", reference.name)))?;
         self.check_grant(from, found, &name)?;
-        let content = all.get(&name).map_or(Err(&missing), |source| source.content.as_ref());
+        let source = all.get(&name);
+        let content = source.map_or(Err(&missing), |source| source.content.as_ref());
         let content = content.map_err(|defect| Fault::new(reasons[1], format!("{kind} {name} {defect}")))?;
         let record = format!("{kind}/{name}");
         self.used.insert(record.clone(), content);
+        self.validities.extend(source.and_then(|source| Some((name, source.validity?))));
         Ok(record)
     }
 

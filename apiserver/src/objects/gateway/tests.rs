@@ -178,3 +178,35 @@ fn common_slips_are_named() {
         assert!(problems.contains(problem), "{problems}");
     }
 }
+
+#[test]
+fn a_certificate_outside_its_validity_is_served_with_a_warning() {
+    const DAY: i64 = 24 * 3600;
+    let secret = |name: &str, days: u8| {
+        let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+        (params.not_before, params.not_after) =
+            (rcgen::date_time_ymd(1970, 1, 1), rcgen::date_time_ymd(1970, 1, 1 + days));
+        let data = serde_json::json!({"tls.crt": params.self_signed(&key).unwrap().pem(), "tls.key": key.serialize_pem()});
+        format!(
+            "{{kind: Secret, type: kubernetes.io/tls, metadata: {{name: {name}, namespace: shop}}, stringData: {data}}}\n"
+        )
+    };
+    let listener = "{kind: ListenerSet, metadata: {name: s, namespace: shop}, spec: {parentRef: {name: door}, \
+        listeners: [{name: a, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: tls}]}}]}}";
+    for (days, now, expected) in [
+        (30, -DAY, Some("is not valid yet")),
+        (30, -60, None),
+        (30, 22 * DAY, None),
+        (30, 24 * DAY, Some("expires within a week")),
+        (30, 31 * DAY, Some("has expired")),
+        (3, DAY, None),
+    ] {
+        let plan = plan(&(secret("tls", days) + &secret("unused", 1) + listener));
+        assert_eq!((plan.problems.len(), plan.records.len()), (0, 2), "{:?}", plan.problems);
+        match (&plan.validity_warnings(now).collect::<Vec<_>>()[..], expected) {
+            ([], None) => {}
+            ([warning], Some(text)) if warning.contains(&format!("shop/tls, whose certificate {text}")) => {}
+            (warnings, _) => panic!("{days} days, at {now}: {warnings:?}"),
+        }
+    }
+}
