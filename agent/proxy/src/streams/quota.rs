@@ -153,7 +153,7 @@ mod tests {
             let room = 3000_usize.saturating_sub(2 * open.len());
             quotas.share(&packet, room).map(|share| open.push(share)).is_some()
         };
-        let taken = [1, 2, 3].map(|pod| (0..).take_while(|_| connect(pod)).count());
+        let taken = [1, 2, 3].map(|pod| (0..3000).take_while(|_| connect(pod)).count());
         assert_eq!(taken, [1000, 333, 111]);
         assert!(connect(4) && !connect(1));
     }
