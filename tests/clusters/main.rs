@@ -18,7 +18,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use landbridge_demo::guides;
-use landbridge_lab::requirement::{Requirement, met};
+use landbridge_lab::requirement::{Requirement, met, programs_of};
 use landbridge_lab::{
     Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs,
 };
@@ -99,6 +99,10 @@ fn with_helm(name: &str, nodes: u8, network: PodNetwork, test: fn(&Lab, &mut Kub
 fn the_manifests_of_the_guides_are_valid(cluster: &Kubernetes) {
     let deploy = guides::repository().join("deploy");
     cluster.kubectl(&["apply", "--filename", deploy.join("crds").to_str().unwrap()]).unwrap();
+    let suite = programs_of("gateway")
+        .expect("`cargo xtask test --full kubernetes` installs the CRDs of Gateway API");
+    let crds = suite.join("source/config/crd/standard");
+    cluster.kubectl(&["apply", "--server-side", "--filename", crds.to_str().unwrap()]).unwrap();
     cluster.wait_for("condition=Established", &["crd", "--all"]).unwrap();
     cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}").unwrap();
     for (guide, manifest) in guides::manifests().unwrap() {

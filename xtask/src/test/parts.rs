@@ -3,7 +3,8 @@
 //! This file is pure: it decides which tests a command runs, and what has to be installed for them.
 
 use crate::setup::{
-    Extra, HELM, HUBBLE, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux, PROMETHEUS, SPIFFE,
+    Extra, GATEWAY_TESTS, HELM, HUBBLE, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux,
+    PROMETHEUS, SPIFFE,
 };
 
 /// Where a test runs.
@@ -107,8 +108,15 @@ const PARTS: &[Part] = &[
     part(
         "kubernetes",
         Level::Full,
+        &[Need::Setup(Extra::Kubernetes), Need::Setup(Extra::Programs(&GATEWAY_TESTS))],
+        &["pods_have_the_network_that_kubernetes_defines"],
+    )
+    .with_root(),
+    part(
+        "kubernetes",
+        Level::Full,
         &[Need::Setup(Extra::Kubernetes)],
-        &["pods_have_the_network_that_kubernetes_defines", "proxies::kube_proxy_follows_the_model"],
+        &["proxies::kube_proxy_follows_the_model"],
     )
     .with_root(),
     part(
