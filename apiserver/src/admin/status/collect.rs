@@ -15,6 +15,7 @@ use landbridge_kvstore_schema::{
 use super::super::AdminContext;
 use super::super::error::AdminError;
 use super::{PeerSnapshot, StatusSnapshot, response};
+use crate::pki::unix_seconds;
 use crate::publish::problems_key;
 
 impl AdminContext {
@@ -50,7 +51,6 @@ impl AdminContext {
         };
         let backends = self.backends(&peers.records, &services, &reports, &traffic).await?;
         let certificates = self.pki.certificates().into_iter();
-        let seconds = clock.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut other_problems = self.other_problems();
         if !*self.is_publisher.borrow()
             && let Some(found) = self.store.get(&problems_key()).await?
@@ -76,7 +76,7 @@ impl AdminContext {
             traffic,
             certificates: certificates.map(|(name, certificate)| (name, certificate.validity())).collect(),
             other_problems,
-            now_seconds: i64::try_from(seconds).unwrap_or(i64::MAX),
+            now_seconds: unix_seconds(clock),
             now,
         };
         Ok(response(&snapshot, request))
