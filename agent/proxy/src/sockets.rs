@@ -250,7 +250,7 @@ pub(crate) fn listen_as_gateway(address: SocketAddr, interface: &str) -> io::Res
     UdpSocket::from_std(socket.into())
 }
 
-/// What the kernel says about a datagram. A field without its socket option is `None` or 0.
+/// The metadata of a datagram. A field is `None` or 0 unless its socket option is set.
 pub(crate) struct Received {
     pub(crate) len: usize,
     pub(crate) client: SocketAddr,

@@ -107,7 +107,7 @@ pub struct Plan {
     pub statuses: Vec<Status>,
     /// What is wrong in `statuses`, one sentence each.
     pub problems: Vec<String>,
-    /// Those of the Secrets in use.
+    /// The validity of the certificate in each Secret that a Gateway uses.
     validities: BTreeMap<NamespacedName, Validity>,
 }
 
@@ -170,7 +170,7 @@ impl Plan {
     pub fn validity_warnings(&self, now: i64) -> impl Iterator<Item = String> {
         self.validities.iter().filter_map(move |(name, validity)| {
             let warning = certificates::validity_warning(*validity, now)?;
-            Some(format!("a Gateway uses Secret {name}, whose certificate {warning}"))
+            Some(format!("the Gateway certificate in Secret {name} {warning}"))
         })
     }
 

@@ -266,7 +266,7 @@ fn tls_tcp_and_udp_follow_their_routes() {
     );
     assert!(!status.contains("1234"), "{status}");
     apply_secret(None, 1999);
-    scene.expect("status a", "a Gateway uses Secret shop/tls, whose certificate has expired");
+    scene.expect("status a", "the Gateway certificate in Secret shop/tls has expired");
     // The second one replaces the first.
     for version in ["--http1.1", "--http2"] {
         let (ca, resolve) = (apply_secret(None, 2999), format!("shop.example:443:{}", gateway(0)[0].ip()));

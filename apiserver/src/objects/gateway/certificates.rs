@@ -16,9 +16,9 @@ use crate::objects::policy::parse;
 
 /// Room for all public CAs.
 const MAX_BYTES: usize = 512 << 10;
-/// The warning comes so long before the end. A certificate with a short life gets it only when its renewal is overdue.
+/// The status warns this long before a certificate expires, but only once its renewal is overdue.
 const WARNING_SECONDS: i64 = 7 * 24 * 3600;
-/// The clock of an issuer may be ahead by so much.
+/// The allowed clock skew between an issuer and the apiserver.
 const CLOCK_SKEW_SECONDS: i64 = 300;
 
 /// A Secret or a ConfigMap.
@@ -27,7 +27,7 @@ pub struct CertificateSource {
     pub name: NamespacedName,
     /// The error ends a sentence about the object. It matters only if something refers to it.
     pub(super) content: Result<Certificates, &'static str>,
-    /// That of the first certificate of a Secret.
+    /// The validity of the first certificate. Only Secrets have one.
     pub(super) validity: Option<Validity>,
 }
 

@@ -17,7 +17,7 @@ pub(super) struct References<'a> {
     pub(super) objects: &'a Objects,
     /// By the name of their record. Agents get no others.
     pub(super) used: BTreeMap<String, &'a Certificates>,
-    /// Those of the used Secrets.
+    /// The validity of the certificate in each used Secret.
     pub(super) validities: BTreeMap<NamespacedName, Validity>,
 }
 

@@ -205,7 +205,8 @@ fn a_certificate_outside_its_validity_is_served_with_a_warning() {
         assert_eq!((plan.problems.len(), plan.records.len()), (0, 2), "{:?}", plan.problems);
         match (&plan.validity_warnings(now).collect::<Vec<_>>()[..], expected) {
             ([], None) => {}
-            ([warning], Some(text)) if warning.contains(&format!("shop/tls, whose certificate {text}")) => {}
+            ([warning], Some(text))
+                if warning.contains(&format!("certificate in Secret shop/tls {text}")) => {}
             (warnings, _) => panic!("{days} days, at {now}: {warnings:?}"),
         }
     }

@@ -146,7 +146,7 @@ impl Model {
         Ok(())
     }
 
-    /// Returns the node behind which a client is. A node that called a load balancer gets its reply through the network.
+    /// Returns the node that gets a reply for a client. A node that called a load balancer gets its reply through the network.
     fn node_for_reply(&self, client: &Address, called: &Address) -> NodeNumber {
         let client = self.ipcache_entry(client);
         let has_called_node =
